@@ -100,6 +100,7 @@ pub async fn run(context: Arc<ServerContext>) {
     let Some((settings, own)) = settings.and_then(|settings| Some((settings, settings.own.as_ref()?))) else {
         return std::future::pending().await;
     };
+
     let mut last = ReportDeduplicator::default();
     let (front, listener) = loop {
         match bind_own_port(&context, settings, own).await {
@@ -114,7 +115,9 @@ pub async fn run(context: Arc<ServerContext>) {
         tokio::time::sleep(RECHECK_INTERVAL).await;
     };
     last.clear();
+
     let serving = remote::serve(listener, front.subscribe());
+
     let following = async {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -140,6 +143,7 @@ pub async fn run(context: Arc<ServerContext>) {
             }
         }
     };
+
     tokio::join!(serving, following);
 }
 
@@ -163,6 +167,7 @@ async fn bind_own_port(
 }
 
 async fn load_certificate(own: &DashboardCertificate) -> Result<ServerTls, AppError> {
-    let (certificate, key) = (own.certificate.clone(), own.key.clone());
+    let certificate = own.certificate.clone();
+    let key = own.key.clone();
     Ok(blocking(move || ServerTls::from_files(&certificate, &key)).await??)
 }

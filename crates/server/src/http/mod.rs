@@ -143,7 +143,8 @@ async fn serve_connections<L: axum::serve::Listener>(mut listener: L, router: Ro
         let (stream, _) = listener.accept().await;
         make_room(&mut tasks, &mut open).await;
         let has_asked = Arc::new(AtomicBool::new(false));
-        let (noted, inner) = (has_asked.clone(), TowerToHyperService::new(router.clone()));
+        let noted = has_asked.clone();
+        let inner = TowerToHyperService::new(router.clone());
         let service = hyper::service::service_fn(move |request| {
             noted.store(true, Ordering::Relaxed);
             inner.call(request)

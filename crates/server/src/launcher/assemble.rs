@@ -107,13 +107,17 @@ pub(super) fn assemble(
     let until_others = others_to_wait_for(&config, binary.datastore, &prepared.identity);
     let (certificates, certificates_seen) = watch::channel(prepared.expiries);
     let (maintenance_settings, maintenance_seen) = watch::channel(config.maintenance.clone());
-    let (name, remembered, signals) = (&prepared.identity.name, prepared.remembered.as_ref(), Arc::default());
+    let name = &prepared.identity.name;
+    let remembered = prepared.remembered.as_ref();
+    let signals = Arc::default();
     let (monitor, health) = HealthMonitor::new(&config, &data, name, &handle, &certificates_seen, &signals);
     let listeners = http::LocalListeners::bind(&data, prepared.metrics_listener)?;
     let (snapshot_settings, snapshot_seen) = watch::channel(first_settings(&config, &data, remembered));
     let (storage_watch, storage) = StorageMonitor::new(&data, prepared.lock, snapshot_seen.clone(), handle.watch());
-    let ((seal, seal_seen), (rescued, rescued_seen)) = (watch::channel(None), watch::channel(None));
-    let ((commands, commands_seen), (stopping, stopping_seen)) = (mpsc::channel(1), watch::channel(false));
+    let (seal, seal_seen) = watch::channel(None);
+    let (rescued, rescued_seen) = watch::channel(None);
+    let (commands, commands_seen) = mpsc::channel(1);
+    let (stopping, stopping_seen) = watch::channel(false);
     let (incarnation, incarnation_seen) = watch::channel(IncarnationState::at_start(prepared.other_life.clone()));
     let (events, event_runner) = EventHook::new(&config.node_name, config.on_event.as_deref());
     let context = Arc::new(ServerContext {
@@ -246,8 +250,10 @@ fn build_launch_specs(
     });
     let login_socket = (!binary.datastore.is_etcd() && !config.client_urls.is_empty())
         .then(|| format!("--{}={}", flags::LOGIN_SOCKET, client_socket::LOGIN_FILE_NAME));
-    let bump = config.revision_bump().filter(|_| shared.is_some()).map(|by| format!("--{}={by}", flags::REVISION_BUMP));
+    let bump = if shared.is_some() { config.revision_bump() } else { None };
+    let bump = bump.map(|by| format!("--{}={by}", flags::REVISION_BUMP));
     let sql_flags: Vec<String> = [shared, login_key, login_socket, bump].into_iter().flatten().collect();
+
     let flags = |identity: &MemberStartOptions| {
         let all = settings(config, data, identity, binary.version);
         all.iter().map(EtcdFlag::flag).chain(sql_flags.clone()).collect::<Vec<String>>()
@@ -263,6 +269,7 @@ fn build_launch_specs(
         is_gated: identity.is_gated,
         has_client_socket: !config.client_urls.is_empty(),
     };
+
     let with_others = MemberStartOptions {
         beginning: StartMode::ExistingData,
         is_alone: false,
@@ -300,8 +307,9 @@ fn start_incarnation_tasks(
     is_to_compare: bool,
     undecided: Option<u64>,
 ) {
-    let (cluster, restore, maintenance_mode) =
-        (state.cluster.clone(), state.restore.clone(), state.maintenance_mode.clone());
+    let cluster = state.cluster.clone();
+    let restore = state.restore.clone();
+    let maintenance_mode = state.maintenance_mode.clone();
     let context = state.context.clone();
     tasks.spawn("restore", decide::run_task(restore.clone(), undecided));
     let again = incarnation.clone();
@@ -362,11 +370,13 @@ fn start_services(
     if let Some(relay) = relay {
         tasks.spawn("relay", relay.run(state.clone()));
     }
+
     tasks.spawn("schedule", schedule::run(state.snapshots.clone()));
     tasks.spawn("uploads", upload_queue::run(state.snapshots.clone()));
     tasks.spawn("key-files", key_files::run(state.snapshots.clone()));
     tasks.spawn("key-lists", key_lists::run(state.snapshots.clone(), commands));
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
+
     let decided = || {
         let restore = state.restore.clone();
         async move { restore.wait_until_decided().await }
@@ -378,10 +388,12 @@ fn start_services(
     tasks.spawn_finite("after-restore", after_event::after_restore(state.snapshots.clone()));
     tasks.spawn_finite("after-upgrade", after_event::after_upgrade(state.snapshots.clone(), decided()));
     tasks.spawn("timelines", timelines::run(state.snapshots.clone(), state.view.clone(), decided()));
+
     tasks.spawn_finite("root-user", root_user::run(state.context.clone(), decided()));
     tasks.spawn("maintenance", space::reclaim::run(state.space.clone(), decided()));
     tasks.spawn("space", space::monitor::run(state.space.clone()));
     tasks.spawn("rolling", rolling::worker::run(state.rolling.clone()));
+
     tasks.spawn("bootstrap", service_token::run(state.tokens.clone()));
     tasks.spawn("promotion", promotion::run(state.cluster.clone(), state.maintenance_mode.clone()));
     tasks.spawn("client-certificates", client_certs::run(state.client_certs.clone(), state.certificates.clone()));
@@ -389,6 +401,7 @@ fn start_services(
     tasks.spawn_finite("moved", moved::run(state.context.clone()));
     tasks.spawn("fault-check", fault_check::run(state.context.clone()));
     tasks.spawn("publish", publish::run(state.cluster.clone()));
+
     tasks.spawn("view", view::run(state.view.clone()));
     tasks.spawn("history", history::run(state.history.clone()));
     tasks.spawn("incidents", incidents::run(state.incidents.clone()));
@@ -421,16 +434,20 @@ impl ServiceInputs<'_> {
     /// # Errors
     /// Fails if the operating system cannot provide random numbers or a thread.
     pub(super) fn create(self) -> Result<ServerState, AppError> {
-        let (context, commands) = (self.context, self.controls.commands.clone());
+        let context = self.context;
+        let commands = self.controls.commands.clone();
+
         let lock = Arc::<DatabaseLock>::default();
         let uploads = UploadQueue::load(&context.data);
         let snapshots = SnapshotService::new(context.clone(), lock.clone(), self.snapshot_settings, uploads);
         let snapshots = Arc::new(snapshots);
         let settings = SettingsService::new(&self.controls, snapshots.watch_settings());
+
         let cluster = Arc::new(ClusterService::new(context.clone(), self.is_listening));
         let members = Arc::new(MembersService::new(context.clone(), snapshots.clone()));
         let disruption = Arc::new(DisruptionService::new(cluster.clone(), members.clone()));
         let maintenance_mode = Arc::new(MaintenanceModeService::new(context.clone()));
+
         let maintenance = MaintenanceService::new(
             maintenance_mode.clone(),
             lock.clone(),
@@ -439,6 +456,7 @@ impl ServiceInputs<'_> {
             self.maintenance_settings,
         );
         let maintenance = Arc::new(maintenance);
+
         let tokens = Arc::new(TokenService::new(context.clone(), cluster.clone(), self.seal));
         let rolling = RollingService::new(
             cluster.clone(),
@@ -449,10 +467,12 @@ impl ServiceInputs<'_> {
             self.controls,
         )
         .map_err(system_error("get random numbers"))?;
+
         let view = Arc::new(ViewService::new(cluster.clone(), self.remembered));
         let incidents =
             IncidentService::start(context.clone(), view.clone(), lock).map_err(system_error("start a thread"))?;
         let restore = Arc::new(RestoreService::new(context.clone(), commands, self.is_undecided));
+
         Ok(ServerState {
             space: Arc::new(SpaceService::new(snapshots.clone(), maintenance.clone(), view.clone())),
             keys: KeyService::new(snapshots.clone()),

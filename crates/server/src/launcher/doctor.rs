@@ -58,6 +58,7 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
         Some(status) => health_rows(status),
         None => vec![check_stopped_server(data, starting.as_ref()), check_stored_snapshots(config, data)],
     };
+
     let monitored = running.and_then(|status| status.external.clone()).map(ExternalStatus::into_config);
     if let Some(external) = monitored.or_else(|| config.external.clone()) {
         found.extend(check_external(external).await);
@@ -69,6 +70,7 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
         found.extend(check_encryption(config, data, running));
         return found;
     }
+
     if !data.server().is_dir() {
         let next = "check that its disk is mounted. On a new server, the first start creates the directory";
         found.push(CheckRow::note(
@@ -78,9 +80,11 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
         ));
     }
     found.push(check_etcd_data(config, data, running).await);
+
     let access = data.check_owners().and_then(|()| data.check_etcd_user());
     found.extend(access.err().map(|error| diagnostic_row("owner", &error)));
     found.extend(check_file_modes(data));
+
     let fsync = check_fsync(data).await;
     found.extend(check_disks(
         config,
@@ -91,6 +95,7 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
     found.push(check_file_system(data));
     found.push(fsync.unwrap_or_else(|failure| failure_row("fsync", &failure)));
     found.push(check_clock(data));
+
     if running.is_none() && starting.is_none() {
         let need = if config.is_remote_configured { RemotePortNeed::Needed } else { RemotePortNeed::No };
         found.push(match ports::claim(config, need, None).await {
@@ -100,12 +105,14 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
     }
     found.extend(changed_address_row(config, data));
     found.extend(exposed_client_url_rows(config));
+
     let etcd = find_etcd(config, data).await;
     found.push(check_etcd_binary(data, &etcd));
     found.extend(dry_run::check_limits(config, data).err().map(|failure| failure_row("configuration", &failure)));
     // The running version matters, because a fixed version may be installed but not started yet.
     let versions = running.map_or_else(|| etcd.iter().map(|etcd| etcd.version).collect(), auth_bypass::versions_in);
     found.extend(auth_bypass::check_own(data, &config.invocation, versions).await.map(CheckRow::from));
+
     found.push(check_certificates(config, data));
     let of_cas = ca_warnings::check(data, &config.invocation).into_iter();
     found.extend(of_cas.map(|warning| CheckRow::note("certificates", warning.message, warning.next)));
@@ -115,6 +122,7 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
         ErrorCode::SnapshotAmbiguous => Some(CheckRow::note("backups", &warning.message, &warning.next)),
         _ => None,
     }));
+
     let token = quorate_services::token::setting::check(config, data);
     found.extend(token.map(|warning| CheckRow::note("token", warning.message, warning.next)));
     found.extend(check_encryption(config, data, running));
@@ -153,12 +161,14 @@ pub fn health_rows(status: &ServerStatus) -> Vec<CheckRow> {
         format!("{}, pid {}, etcd {}{writes}", health.condition.word(), status.launcher.pid, status.etcd.version);
     let result = if health.condition == HealthCondition::Healthy { CheckResult::Ok } else { CheckResult::Bad };
     let mut rows = vec![CheckRow { result, ..CheckRow::ok("server", what) }];
+
     rows.extend(health.causes.iter().map(|problem| {
         // Do not suggest `quorate doctor` in its own output. The details are in the other rows or in the log.
         let leads_here = |next: &String| suggests_subcommand(next, "doctor");
         let next = problem.next.clone().map(|next| if leads_here(&next) { command::SHOW_LOG.to_owned() } else { next });
         CheckRow::bad("health", problem.message.clone(), next)
     }));
+
     let now = clock::unix_seconds(clock::now());
     let ago = |at: &str| format_ago(clock::parse_rfc3339(at).map_or(now, clock::unix_seconds), now);
     rows.push(match health.snapshot.as_ref().or(health.upload.as_ref()) {
@@ -170,6 +180,7 @@ pub fn health_rows(status: &ServerStatus) -> Vec<CheckRow> {
         let next = "remove etcd-disable-snapshots, or schedule snapshots elsewhere";
         rows.push(CheckRow::note("schedule", "scheduled snapshots are disabled", next));
     }
+
     let drill = status.snapshots.drill.as_ref().and_then(|drills| drills.last.as_ref()).filter(|last| last.passed);
     rows.extend(drill.map(|last| CheckRow::ok("drill", format!("passed {}: {}", ago(&last.at), last.snapshot))));
     rows.extend(incident_rows(status));
@@ -186,7 +197,8 @@ fn incident_rows(status: &ServerStatus) -> impl Iterator<Item = CheckRow> {
 
 async fn check_etcd_data(config: &Config, data: &DataDir, running: Option<&ServerStatus>) -> CheckRow {
     if let Some(member) = running.and_then(|status| status.member.as_ref()) {
-        let (name, size) = (&member.name, format_bytes(member.db_size.unsigned_abs()));
+        let name = &member.name;
+        let size = format_bytes(member.db_size.unsigned_abs());
         let what = format!("member {name}, cluster size {}, revision {}, {size}", member.members, member.revision);
         return CheckRow::ok("data", what);
     }
@@ -251,6 +263,7 @@ fn check_disks(config: &Config, data: &DataDir, is_read_only: bool) -> Vec<Check
     if let Some(usage) = &mut data_disk.usage {
         usage.is_read_only |= is_read_only;
     }
+
     let DiskBreakdown { data: data_contents, snapshots: snapshot_contents } =
         disk_sample::measure_breakdown(data, &snapshots);
     let storage = StorageFacts {
@@ -258,6 +271,7 @@ fn check_disks(config: &Config, data: &DataDir, is_read_only: bool) -> Vec<Check
         snapshot_disk: (share::check(&snapshots).is_ok() && snapshots.is_dir()).then(|| look(snapshots)),
         ..StorageFacts::default()
     };
+
     let free = storage.data_disk.as_ref().and_then(|disk| disk.usage).map(|usage| usage.free);
     let assessed = health::assess(&ServerFacts {
         storage,
@@ -267,6 +281,7 @@ fn check_disks(config: &Config, data: &DataDir, is_read_only: bool) -> Vec<Check
         invocation: config.invocation.clone(),
         ..ServerFacts::default()
     });
+
     if assessed.problems.is_empty() {
         let free = free.map_or_else(|| "does not exist yet".to_owned(), |free| format!("{} free", format_bytes(free)));
         return vec![CheckRow::ok("disk", free)];
@@ -335,6 +350,7 @@ fn check_certificates(config: &Config, data: &DataDir) -> CheckRow {
             CheckRow::ok("certificates", "none yet; they are created on the first start")
         };
     }
+
     match quorate_pki::expiries(data) {
         Err(error) => diagnostic_row("certificates", &error),
         Ok(expiries) => {
@@ -349,6 +365,7 @@ fn check_certificates(config: &Config, data: &DataDir) -> CheckRow {
                      the advice in its log";
                 return CheckRow::bad("certificates", what, Some(next.into()));
             }
+
             let first = expiries.into_iter().min_by_key(|expiry| expiry.not_after);
             first.map_or_else(
                 || CheckRow::ok("certificates", "none"),

@@ -19,6 +19,7 @@ pub(super) fn check_encryption(config: &Config, data: &DataDir, running: Option<
         let row = encryption.requires_signature.then(|| CheckRow::ok(CHECK, "off; signatures are required"));
         return row.into_iter().collect();
     }
+
     let mut rows = vec![CheckRow::ok(CHECK, format!("for {}; signatures are required", encryption.describe_keys()))];
     if let Some(count) = encryption.plain_snapshots.filter(|count| *count > 0) {
         let what = format!("unencrypted snapshots in the snapshot directory: {count}");
@@ -29,6 +30,7 @@ pub(super) fn check_encryption(config: &Config, data: &DataDir, running: Option<
             format!("delete them once you no longer need them. To list them: {list}"),
         ));
     }
+
     // A running server reports these among its own problems.
     if running.is_none() {
         let unread_recipients = config.snapshot.encryption.unread_recipients().map(ToString::to_string);
@@ -41,6 +43,7 @@ pub(super) fn check_encryption(config: &Config, data: &DataDir, running: Option<
         };
         rows.extend(health::assess(&facts).problems.into_iter().map(|one| CheckRow::bad(CHECK, one.message, one.next)));
     }
+
     rows
 }
 

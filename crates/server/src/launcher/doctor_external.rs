@@ -18,6 +18,7 @@ fn failure_row(check: &'static str, failure: &ExternalError) -> CheckRow {
 pub(super) async fn check_external(config: ExternalEtcdConfig) -> Vec<CheckRow> {
     let etcd = ExternalEtcd::new(config);
     let mut found = Vec::new();
+
     match etcd.check_files() {
         Err(failure) => return vec![failure_row("certificates", &failure)],
         Ok(None) => {}
@@ -31,15 +32,19 @@ pub(super) async fn check_external(config: ExternalEtcdConfig) -> Vec<CheckRow> 
             });
         }
     }
+
     let mut versions = Vec::new();
     for probed in futures_util::future::join_all(etcd.config.endpoints.iter().map(|url| etcd.probe(url))).await {
         versions
             .extend(probed.as_ref().ok().and_then(|source| source.status.report.version.parse::<EtcdVersion>().ok()));
         found.push(match probed {
             Ok(source) if source.has_quorum || source.status.is_learner => {
-                let (url, report) = (&source.url, &source.status.report);
+                let url = &source.url;
+                let report = &source.status.report;
                 let size = format_bytes(report.db_size.unsigned_abs());
-                let (version, cluster_id, revision) = (&report.version, &report.cluster_id, report.revision);
+                let version = &report.version;
+                let cluster_id = &report.cluster_id;
+                let revision = report.revision;
                 CheckRow::ok(
                     "endpoint",
                     format!("{url}: etcd {version}, cluster {cluster_id}, revision {revision}, {size}"),
@@ -49,10 +54,12 @@ pub(super) async fn check_external(config: ExternalEtcdConfig) -> Vec<CheckRow> 
             Err(failure) => failure_row("endpoint", &failure),
         });
     }
+
     if let Some(warning) = auth_bypass_warning(versions, EtcdOwner::External)
         && etcd.is_auth_enabled().await == Some(true)
     {
         found.push(warning.into());
     }
+
     found
 }

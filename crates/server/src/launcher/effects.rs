@@ -89,6 +89,7 @@ impl EffectRunner {
     pub(crate) async fn next(&mut self) -> EffectOutcome {
         let Some(ended) = self.running.join_next().await else { return std::future::pending().await };
         let effect = ended.unwrap_or_else(|lost| EffectOutcome::Lost(std::io::Error::other(lost)));
+
         match effect {
             EffectOutcome::Recorded(_) => {
                 self.is_recording = false;
@@ -110,6 +111,7 @@ impl EffectRunner {
             }
             _ => {}
         }
+
         effect
     }
 
@@ -122,7 +124,8 @@ impl EffectRunner {
     pub(crate) fn wait_for_cancelled_work(&mut self, state: &Arc<ServerState>) {
         let state = state.clone();
         self.running.spawn(async move {
-            let (saving, drilling) = (state.snapshots.lock.wait_until_free(), state.snapshots.drilling.lock());
+            let saving = state.snapshots.lock.wait_until_free();
+            let drilling = state.snapshots.drilling.lock();
             let archiving = state.snapshots.archive.running.lock();
             let _ = tokio::time::timeout(CANCEL_TIMEOUT, async { tokio::join!(saving, drilling, archiving) }).await;
             EffectOutcome::WorkCancelled
@@ -163,7 +166,8 @@ impl EffectRunner {
     /// Stops an etcd that is in a restart loop and checks whether its data is outdated or damaged. If the data is fine,
     /// etcd is started again.
     pub(crate) fn examine_restart_loop(&mut self, state: &Arc<ServerState>, handle: &SupervisorHandle) {
-        let (state, handle) = (state.clone(), handle.clone());
+        let state = state.clone();
+        let handle = handle.clone();
         self.running.spawn(async move {
             // Stopping etcd fails if the server is already shutting down, which is not an error.
             if handle.stop().await.is_ok() {
@@ -181,7 +185,9 @@ impl EffectRunner {
         let handle = handle.clone();
         self.running.spawn(async move {
             let ended = handle.shut_down().await;
-            if let Some(snapshots) = snapshots.filter(|_| ended.is_ok()) {
+            if ended.is_ok()
+                && let Some(snapshots) = snapshots
+            {
                 archive::finish(&snapshots).await;
             }
             EffectOutcome::EtcdGone(ended.map_err(AppError::from))
@@ -200,7 +206,8 @@ impl EffectRunner {
     ///
     /// The outcome makes the server ready, so it waits until all client URLs have been checked.
     pub(crate) fn remove_reset_flag(&mut self, state: &ServerState, cluster_id: Option<String>) {
-        let (data, client_urls) = (state.context.data.clone(), state.client_urls.clone());
+        let data = state.context.data.clone();
+        let client_urls = state.client_urls.clone();
         let remove = move || match cluster_id.map_or(Ok(()), |id| record_file::check_cluster_id(&data, &id)) {
             Ok(()) => {
                 let removed = durable::remove_file(&data.unserved_cas());
@@ -238,7 +245,8 @@ impl EffectRunner {
 
     /// Updates the CA hash in the token and restarts etcd, after the CA files have changed on disk.
     pub(crate) fn restart_for_new_ca(&mut self, data: &DataDir, handle: &SupervisorHandle) {
-        let (data, handle) = (data.clone(), handle.clone());
+        let data = data.clone();
+        let handle = handle.clone();
         self.running.spawn(async move {
             let renamed = tokio::task::spawn_blocking(move || quorate_pki::token::ensure(&data, None)).await;
             if let Ok(Err(error)) = renamed {
@@ -252,7 +260,8 @@ impl EffectRunner {
 
     /// Records the address that the server keeps at its next start. A fallback to loopback does not replace it.
     pub(crate) fn record_address(&mut self, config: &Config) {
-        let (path, address) = (config.data().address(), config.awaited_address().unwrap_or(config.node_ip()));
+        let path = config.data().address();
+        let address = config.awaited_address().unwrap_or(config.node_ip());
         self.spawn_blocking(move || {
             if let Err(error) = durable::write_if_changed(&path, format!("{address}\n").as_bytes(), PRIVATE_FILE_MODE) {
                 log_failure!(warn, ErrorReport::of(&error), "cannot record this server's address");
@@ -319,12 +328,14 @@ async fn decide_data_replacement(state: &ServerState, known: Option<String>) -> 
     if reset_watch::survey_once(&state.cluster, false).await == IncarnationState::Outdated {
         return true;
     }
+
     if state.maintenance_mode.pauses_repairs().await {
         tracing::warn!(
             "not replacing this server's data, because the cluster is in maintenance mode or partly adopted"
         );
         return false;
     }
+
     let data = state.context.data.clone();
     let distrusted = blocking(move || match known.or_else(|| find_damage(&data)) {
         Some(why) => {
@@ -336,6 +347,7 @@ async fn decide_data_replacement(state: &ServerState, known: Option<String>) -> 
         }
         None => Ok(false),
     });
+
     match distrusted.await {
         Ok(Ok(is_distrusted)) => is_distrusted,
         Ok(Err(error)) => {

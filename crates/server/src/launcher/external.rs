@@ -116,6 +116,7 @@ fn assemble(
     // The services expect a child, so give them one that is always running and has no process.
     let (handle, _, child) = SupervisorHandle::new();
     child.send_modify(|status| status.state = ChildState::Running(RaftRole::Voter));
+
     let (health, health_seen) = watch::channel(EtcdHealth::Unknown);
     let (stopping, stopping_seen) = watch::channel(false);
     let (snapshot_settings, snapshot_seen) = watch::channel(config.snapshot.clone());
@@ -124,6 +125,7 @@ fn assemble(
     let (seal, seal_seen) = watch::channel(None);
     let (commands, commands_seen) = mpsc::channel(1);
     let (events, event_runner) = EventHook::new(&config.node_name, config.on_event.as_deref());
+
     let context = Arc::new(ServerContext {
         metrics: EtcdMetrics::new(&config, handle.watch()),
         copied_tokens: CopiedTokens::load(&config, &data),
@@ -154,6 +156,7 @@ fn assemble(
         config_warnings: Mutex::new(reloader.warnings.clone()),
         stopping: stopping_seen,
     });
+
     let services = ServiceInputs {
         defragmentation: context.defragmentation.clone(),
         context,
@@ -170,10 +173,12 @@ fn assemble(
         certificates: certificates_seen,
     };
     let state = Arc::new(services.create()?);
+
     let mut tasks = start_tasks(&state, listeners, port.remote);
     tasks.spawn("external", monitor::run(state.clone(), service, health));
     tasks.spawn("storage", storage_monitor.without_etcd().run());
     tasks.spawn_finite("on-event", on_event::run(event_runner));
+
     let commands = commands_seen;
     Ok(Watcher { state, tasks, config, reloader, commands, stopping, snapshot_settings, certificates, status_line })
 }
@@ -186,6 +191,7 @@ fn start_tasks(
 ) -> BackgroundTasks {
     let mut tasks = BackgroundTasks::default();
     tasks.spawn("control", http::serve(listeners, state.clone()));
+
     tasks.spawn("schedule", schedule::run(state.snapshots.clone()));
     tasks.spawn("uploads", uploads::run(state.snapshots.clone()));
     tasks.spawn("key-files", quorate_services::snapshots::key_files::run(state.snapshots.clone()));
@@ -196,17 +202,20 @@ fn start_tasks(
         "timelines",
         quorate_services::snapshots::timelines::run(state.snapshots.clone(), state.view.clone(), async {}),
     );
+
     tasks.spawn("space", space::monitor::run(state.space.clone()));
     tasks.spawn("history", history::run(state.history.clone()));
     tasks.spawn("incidents", incidents::run(state.incidents.clone()));
     tasks.spawn("heartbeat", heartbeat::run(state.clone()));
     tasks.spawn("dashboard", http::dashboard::run(state.context.clone()));
+
     if remote.is_some() {
         tasks.spawn("remote", remote_listener::run(remote, state.clone()));
     }
     if std::process::id() == 1 {
         tasks.spawn("reaper", signals::reap_orphans(process::reap_adopted));
     }
+
     tasks
 }
 
@@ -218,6 +227,7 @@ impl Watcher {
         let mut renewal = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
         renewal.reset();
         let mut problems = LoggedProblems::default();
+
         let ended = loop {
             tokio::select! {
                 action = signals.next() => match action {
@@ -236,6 +246,7 @@ impl Watcher {
                 _ = assessment.tick() => problems.update(&condition::assess_now(&self.state), &self.state.context.events),
             }
         };
+
         self.stop().await;
         ended
     }
@@ -258,7 +269,8 @@ impl Watcher {
 
     /// Renews the certificate of the dashboard and the control API if that is due.
     async fn renew_certificates(&self) {
-        let (data, names) = (self.state.context.data.clone(), self.config.certificate_names());
+        let data = self.state.context.data.clone();
+        let names = self.config.certificate_names();
         let ensure =
             move || quorate_pki::ensure(&data, &names, quorate_pki::CaSource::Create, quorate_pki::EtcdState::Stopped);
         match blocking(ensure).await {

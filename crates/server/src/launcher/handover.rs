@@ -188,6 +188,7 @@ pub(super) async fn restore_new_cluster(
 ) -> Result<NextStep, AppError> {
     tracing::warn!(event = "restore-if-new", backup, "restoring a backup instead of creating an empty cluster");
     systemd::waiting_for(&format!("restoring {backup}, because restore-if-new is set"), None);
+
     let wants_newest = !matches!(config.restore_if_new, Some(InitialBackup::Named(_)));
     let check = async {
         if wants_newest {
@@ -198,6 +199,7 @@ pub(super) async fn restore_new_cluster(
     };
     let Some(checked) = stay_alive(config, signals, Box::pin(check)).await else { return Ok(NextStep::Exit) };
     checked.map_err(|failure| not_restored(failure.to_report()))?;
+
     let entrance = if wants_newest { RestoreEntrance::RestoreIfNew } else { RestoreEntrance::InitialImport };
     let request = RecoverRequest {
         intent: backup_plan::intent(entrance, &backup, RestoreOverride::None),
@@ -206,6 +208,7 @@ pub(super) async fn restore_new_cluster(
         allow_empty: wants_newest,
         ..RecoverRequest::default()
     };
+
     match run_until_stopped(
         config,
         &request,
@@ -223,9 +226,12 @@ pub(super) async fn restore_new_cluster(
             if let Err(error) = durable::write_file(&config.data().snapshot_due(), b"", durable::PRIVATE_FILE_MODE) {
                 log_failure!(warn, ErrorReport::of(&error), "cannot schedule a snapshot of the restored data");
             }
+
             report.notes.iter().for_each(|note| tracing::warn!("{note}"));
-            let (from, keys) = (report.from.as_ref().map(|from| from.display().to_string()), report.keys);
-            let (dropped_leases, has_new_cas) = (report.dropped.leases, report.has_new_cas);
+            let from = report.from.as_ref().map(|from| from.display().to_string());
+            let keys = report.keys;
+            let dropped_leases = report.dropped.leases;
+            let has_new_cas = report.has_new_cas;
             tracing::info!(event = "recovery-ended", from, keys, dropped_leases, has_new_cas, "the backup is restored");
             Ok(next)
         }

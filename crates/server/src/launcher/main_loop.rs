@@ -132,12 +132,15 @@ impl Launcher {
     ) -> Result<LoopExit, AppError> {
         let mut child = self.handle.watch();
         child.mark_changed();
+
         let period = faults::tunable("QUORATE_TEST_CERTIFICATE_MS", CERTIFICATE_CHECK_INTERVAL);
         let context = self.state.context.clone();
         // The certificates were just checked during startup, so wait a full period.
         let mut certificate_check = pin!(context.scheduler.sleep(period));
+
         let mut watchdog = tokio::time::interval(self.watchdog.interval());
         let mut assessment = tokio::time::interval(condition::ASSESSMENT_INTERVAL);
+
         loop {
             let action = tokio::select! {
                 action = signals.next() => match action {
@@ -190,18 +193,22 @@ impl Launcher {
                     self.return_to_address()
                 }
             };
+
             if self.perform_shutdown_action(action) {
                 break;
             }
         }
+
         // A client's request may have caused this shutdown, so let the client receive its response.
         let _ = tokio::time::timeout(RESPONSE_DRAIN_TIMEOUT, self.state.answers.closed()).await;
         self.state.incidents.finish().await;
         self.tasks.shut_down().await;
         self.effects.remove_socket(&self.state.context.data).await;
+
         if let Some(failure) = self.failure {
             return Err(failure);
         }
+
         if self.starts_again {
             tracing::info!(event = "starting-again", "etcd has stopped; restarting the server");
             if let Some(pending) = self.recovery {
@@ -210,9 +217,13 @@ impl Launcher {
             if self.command == Some(LauncherCommand::Restart) {
                 return Ok(LoopExit::Restart);
             }
-            let (config, reloader, command) = (self.config, self.reloader, self.command);
+
+            let config = self.config;
+            let reloader = self.reloader;
+            let command = self.command;
             return Ok(LoopExit::StartAgain(Box::new(InProcessRestart { config, reloader, command })));
         }
+
         tracing::info!(event = "stopped", "stopped");
         Ok(LoopExit::Stopped)
     }
@@ -264,7 +275,8 @@ impl Launcher {
         let may_restart = self.is_ready && !self.stop.has_begun() && !self.state.restore.is_undecided();
         let returned = self.config.awaited_address().filter(|address| may_restart && host::can_listen_on(*address));
         let Some(address) = returned else { return ShutdownAction::None };
-        (self.config.node_ips, self.config.is_offline) = (vec![address], false);
+        self.config.node_ips = vec![address];
+        self.config.is_offline = false;
         self.start_again(&format!("the host has the address {address} again"))
     }
 
@@ -450,7 +462,9 @@ impl Launcher {
             // The servers vote on whether to keep the restored data, so do not exit here.
             ChildState::Failed if self.state.restore.is_undecided() => {}
             ChildState::Failed => {
-                if let Some(failure) = status.failure.clone().filter(|_| !self.stop.has_begun()) {
+                if !self.stop.has_begun()
+                    && let Some(failure) = status.failure.clone()
+                {
                     if failure.code == ErrorCode::MemberRemoved {
                         let exit = status.last_exit.as_deref();
                         tracing::warn!(
@@ -461,12 +475,14 @@ impl Launcher {
                         self.effects.find_removal_reason(&self.state);
                         return ShutdownAction::None;
                     }
+
                     if failure.code == ErrorCode::EtcdKeepsExiting
                         && (self.state.view.has_others() || !self.config.servers.is_empty())
                     {
                         self.effects.examine_data(&self.state, failure);
                         return ShutdownAction::None;
                     }
+
                     self.failure.get_or_insert(self.with_recovery_commands(failure).into());
                     return self.stop.handle_event(ShutdownEvent::Failure);
                 }

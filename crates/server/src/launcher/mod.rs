@@ -73,17 +73,22 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
     host::return_large_buffers();
     let mut signals = SignalListener::listen().map_err(system_error("listen for signals"))?;
     let _announced = startup_status::StartupStatusListener::begin(&config.data_dir);
+
     if let Some(external) = config.external.clone() {
         let config = start::token_file::wait_for_token(config).await?;
         return Box::pin(external::run(config, external, reloader, &mut signals)).await.map(|()| ExitAction::Exit);
     }
+
     let (listener, mut requests) = RecoveryListener::new(&reloader.given, &config);
-    let (mut logged, mut creates_cluster) = (ReportDeduplicator::default(), false);
+    let mut logged = ReportDeduplicator::default();
+    let mut creates_cluster = false;
     let mut failed_restores = 0;
+
     loop {
         let asked = config.new_cluster;
         let of_run = Config { new_cluster: asked || std::mem::take(&mut creates_cluster), ..config.clone() };
         let ended = Box::pin(run_once(of_run, reloader.clone(), &listener, &mut requests, &mut signals)).await;
+
         let mut next = match ended {
             Ok(LoopExit::Stopped) => return Ok(ExitAction::Exit),
             Ok(LoopExit::Restart) => return Ok(ExitAction::Restart),
@@ -95,9 +100,11 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
                     let data = present.data();
                     blocking(move || vote::record_stopped(&data, &operation)).await??;
                 }
+
                 // The last run may have kept its previous host, so check the configured host again.
                 let advertise_host = config.advertise_host.take();
-                (config, reloader) = (Config { new_cluster: asked, advertise_host, ..present }, present_reloader);
+                config = Config { new_cluster: asked, advertise_host, ..present };
+                reloader = present_reloader;
                 continue;
             }
             Ok(LoopExit::Recover(pending)) => NextStep::Recover(pending),
@@ -134,12 +141,14 @@ pub async fn run(mut config: Config, mut reloader: ConfigReloader) -> Result<Exi
                 wait_after(&failure, 0, &config, &mut logged, &listener, &mut requests, &mut signals).await
             }
         };
+
         reloader.read_for_start(&mut config).await;
         if let NextStep::Recover(pending) = next {
             logged.clear();
             wait_for_own_lock(&config.data()).await;
             next = Box::pin(handover::recover(&config, *pending, &mut signals)).await;
         }
+
         match next {
             NextStep::Exit => return Ok(ExitAction::Exit),
             NextStep::StartNewCluster => creates_cluster = true,
@@ -204,12 +213,14 @@ async fn run_once(
     let watchdog = systemd::Watchdog::from_environment();
     let mut feeding = tokio::time::interval(watchdog.interval());
     let mut is_reload_due = false;
+
     // If the port is in use, the port check later in the startup reports it.
     let monitoring = start::ports::bind_monitoring(&config).ok();
     let mut probes = JoinSet::new();
     if let Some(listener) = monitoring.as_ref().and_then(|bound| start::ports::tokio_listener(bound).ok()) {
         probes.spawn(http::serve_starting(listener));
     }
+
     let (config, prepared) = {
         let mut token_change = std::pin::pin!(start::token_file::wait_for_change(config.clone()));
         let mut preparing = std::pin::pin!(async {
@@ -223,6 +234,7 @@ async fn run_once(
                 }
             }
         });
+
         loop {
             tokio::select! {
                 prepared = &mut preparing => break prepared?,
@@ -240,17 +252,20 @@ async fn run_once(
             }
         }
     };
+
     // From now on, new connections queue up until the real monitoring server accepts them.
     probes.shutdown().await;
     let prepared = match prepared {
         StartStep::Ready(prepared) => prepared,
         StartStep::RestoreFirst(backup) => return Ok(LoopExit::RestoreFirst { backup, token: config.token }),
     };
+
     let config = start::with_kept_host(config, prepared.start.kept_host.as_ref());
     startup_log::log_start(&prepared.start);
     let AssembledServer { mut launcher, launch } = assemble::assemble(config, reloader, prepared)?;
     let password = launcher.state.context.token.password();
     tokio::task::spawn_blocking(move || startup_log::warn_if_token_is_weak(&password));
+
     tracing::debug!(took_ms = begun.elapsed().as_millis(), "ready to start etcd");
     if let Err(why) = launcher.handle.start(launch).await {
         // The main loop detects the failure, either from etcd's state or because the supervisor task has ended.
@@ -259,6 +274,7 @@ async fn run_once(
     if is_reload_due {
         launcher.reload();
     }
+
     launcher.run(signals, requests).await
 }
 
@@ -275,12 +291,15 @@ async fn prepare(
         // Keys may have to be generated, so warm up the crypto library while etcd's version is being queried.
         tokio::task::spawn_blocking(quorate_pki::warm_up);
     }
+
     let found = binary::find_installed(config, &data).await?;
     if let Some(config_file) = config_file {
         startup_log::log_versions(config, &config_file, found.version);
     }
+
     start::snapshot_dir::prepare(config, &data).await?;
     startup_log::warn_if_datastore_differs(config, &data);
+
     let monitoring = monitoring.and_then(|bound| bound.try_clone().ok());
     let prepared = start::prepare(config, &data, &found, stop_timeout(), monitoring, || recovery.listen(config));
     let prepared = match prepared.await? {
@@ -294,6 +313,7 @@ async fn prepare(
             found.version
         );
     }
+
     // Look up the datastore again. Restored data that is tested before it goes into a shared database is served from a
     // local file, by the same program.
     let found = InstalledEtcd { datastore: binary::datastore(config, &data), ..prepared.etcd.clone() };

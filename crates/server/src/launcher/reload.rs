@@ -57,7 +57,9 @@ impl ConfigReloader {
         let Ok(loaded) = blocking(move || quorate_config::load(&given, &HostFacts::observe())).await else { return };
         match loaded.config {
             Ok(wanted) if wanted.data_dir == config.data_dir && wanted.external.is_none() => {
-                (*config, self.running, self.pending_restart) = (wanted, loaded.resolved, Vec::new());
+                *config = wanted;
+                self.running = loaded.resolved;
+                self.pending_restart = Vec::new();
                 self.warnings = loaded.warnings;
                 keyring::configure_server(config);
                 share::configure(config);
@@ -80,18 +82,21 @@ impl ConfigReloader {
 
     /// Returns a closure that reads and checks the configuration. The closure blocks, so run it on a blocking thread.
     pub(crate) fn blocking_reader(&self) -> impl FnOnce() -> ReloadedConfig + Send + 'static {
-        let (given, running) = (self.given.clone(), self.running.clone());
+        let given = self.given.clone();
+        let running = self.running.clone();
         let runtime = tokio::runtime::Handle::current();
         move || {
             let loaded = quorate_config::load(&given, &HostFacts::observe());
             let changes = compare(&running, &loaded.resolved);
             let has_changed = |key: &str| changes.iter().any(|change| change.key == key);
+
             // A share that is down must not block the reload of other settings.
-            let moved = loaded.config.as_ref().ok().filter(|_| has_changed(options::ETCD_SNAPSHOT_DIR.name));
+            let moved = if has_changed(options::ETCD_SNAPSHOT_DIR.name) { loaded.config.as_ref().ok() } else { None };
             let dir = moved.and_then(|config| config.snapshot.dir.as_deref()).map_or(Ok(()), |dir| {
                 share::check_response(dir)?;
                 save::prepare_own_dir(dir)
             });
+
             let is_new = has_changed(options::ETCD_ARG.name);
             let arguments = loaded.config.as_ref().ok().filter(|config| is_new && config.external.is_none()).map_or(
                 Ok(()),
@@ -102,6 +107,7 @@ impl ConfigReloader {
                     })
                 },
             );
+
             ReloadedConfig { loaded, dir, arguments }
         }
     }
@@ -113,6 +119,7 @@ impl ConfigReloader {
         for warning in &warnings {
             tracing::warn!(origin = %warning.origin, "{}", warning.message);
         }
+
         let wanted = match wanted {
             Ok(wanted) => wanted,
             Err(errors) => {
@@ -127,6 +134,7 @@ impl ConfigReloader {
                 return "the configuration is invalid and was not reloaded".into();
             }
         };
+
         // Backups keep working with the recipients that the server already has.
         if let Some(list) = wanted.snapshot.encryption.unread_recipients()
             && config.snapshot.encryption.unread_recipients().is_none()
@@ -143,10 +151,13 @@ impl ConfigReloader {
             log_failure!(error, ErrorReport::of(&error), "reload failed; the configuration is unchanged");
             return "etcd does not accept `etcd-arg`; the configuration was not reloaded".into();
         }
+
         self.warnings = warnings;
         let changes = compare(&self.running, &resolved);
         for change in &changes {
-            let (key, from, to) = (change.key, &change.from, &change.to);
+            let key = change.key;
+            let from = &change.from;
+            let to = &change.to;
             if change.is_live {
                 tracing::info!(event = "setting-changed", key, from, to, "configuration changed");
                 self.running.take(key, &resolved);
@@ -160,6 +171,7 @@ impl ConfigReloader {
                 );
             }
         }
+
         config.debug = wanted.debug;
         config.log_format = wanted.log_format;
         config.tls_sans = wanted.tls_sans;
@@ -172,6 +184,7 @@ impl ConfigReloader {
         share::configure(config);
         config.maintenance = wanted.maintenance;
         self.logging.set(config.log_format, config.debug);
+
         self.pending_restart = changes.iter().filter(|change| !change.is_live).map(|change| change.key).collect();
         if changes.iter().any(|change| change.key == "debug") {
             tracing::info!(
@@ -180,6 +193,7 @@ impl ConfigReloader {
                 "etcd's log level will change when quorate is restarted"
             );
         }
+
         match (changes.len(), self.pending_restart.as_slice()) {
             (0, _) if !has_new_keys => "reloaded: nothing has changed".into(),
             (_, []) => "reloaded".into(),

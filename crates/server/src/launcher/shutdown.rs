@@ -103,6 +103,7 @@ impl ShutdownState {
             }
             (phase, _) => (phase, ShutdownAction::None),
         };
+
         self.phase = phase;
         action
     }

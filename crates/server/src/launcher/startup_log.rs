@@ -62,7 +62,8 @@ pub(crate) fn log_start(prepared: &PreparedStart) {
             tracing::warn!(event = "new-cluster", member, "no data found; starting a NEW, empty cluster");
         }
         (StartMode::NewCluster { .. }, Some(before)) => {
-            let (before, epoch) = (&before.cluster_id, prepared.epoch);
+            let before = &before.cluster_id;
+            let epoch = prepared.epoch;
             tracing::warn!(
                 event = "new-cluster",
                 member,

@@ -45,11 +45,13 @@ pub(super) async fn serve(
     if !admission.passes_new_check().await {
         return;
     }
+
     let relayed = async {
         client.set_nodelay(true)?;
         setsockopt(&client, sockopt::KeepAlive, &true)?;
         setsockopt(&client, sockopt::TcpKeepIdle, &KEEPALIVE_SECONDS)?;
         setsockopt(&client, sockopt::TcpKeepInterval, &KEEPALIVE_SECONDS)?;
+
         match tls {
             Some(tls) => {
                 relay(timeout(HANDSHAKE_TIMEOUT, tls.accept(client)).await??, socket, admission, members).await
@@ -57,10 +59,12 @@ pub(super) async fn serve(
             None => relay(client, socket, admission, members).await,
         }
     };
+
     let refused = async {
         admission.wait_for_refusal().await;
         tokio::time::sleep(close_delay(admission)).await;
     };
+
     tokio::select! {
         relayed = relayed => {
             if let Err(error) = relayed {
@@ -123,6 +127,7 @@ async fn forward(
     let offset = WindowOffset::default();
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_server, mut to_server) = tokio::io::split(server);
+
     let requests = async {
         let mut scanner = members.map(|_| FrameScanner::new(WindowEditor(&offset), HTTP2_PREFACE.len()));
         loop {
@@ -130,34 +135,41 @@ async fn forward(
                 tokio::time::sleep(close_delay(admission)).await;
                 return Ok(());
             }
+
             // If the server has closed the connection, its last response may explain why.
             let ready = scanner.as_mut().map_or(received.len(), |scanner| scanner.scan(&mut received));
             if to_server.write_all(&received[..ready]).await.is_err() {
                 break;
             }
             received.drain(..ready);
+
             if from_client.read_buf(&mut received).await? == 0 {
                 break;
             }
         }
+
         let _ = to_server.shutdown().await;
         tokio::time::sleep(DRAIN_TIMEOUT).await;
         Ok(())
     };
+
     let responses = async {
         let mut buffer = Vec::with_capacity(BUFFER_BYTES);
         let mut scanner = members.map(|members| {
             let rewrite = |message: &[u8]| members.rewrite_protobuf(message);
             FrameScanner::new(ResponseEditor::new(rewrite, may_begin_member_list, &offset), 0)
         });
+
         while from_server.read_buf(&mut buffer).await? > 0 {
             let ready = scanner.as_mut().map_or(buffer.len(), |scanner| scanner.scan(&mut buffer));
             to_client.write_all(&buffer[..ready]).await?;
             to_client.flush().await?;
             buffer.drain(..ready);
         }
+
         to_client.shutdown().await
     };
+
     tokio::select! {
         ended = requests => ended,
         ended = responses => ended,

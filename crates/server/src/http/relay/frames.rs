@@ -66,21 +66,27 @@ impl<E: FrameEditor> FrameScanner<E> {
         let mut at = 0;
         loop {
             let skipped = self.skip.min(buffer.len() - at);
-            (at, self.skip) = (at + skipped, self.skip - skipped);
+            at += skipped;
+            self.skip -= skipped;
+
             let Some(&[l0, l1, l2, kind, flags, stream @ ..]) = buffer[at..].first_chunk::<HEADER_BYTES>() else {
                 return at;
             };
             let length = u32::from_be_bytes([0, l0, l1, l2]) as usize;
             let frame = FrameHeader { length, kind, flags, stream: u32::from_be_bytes(stream) & 0x7fff_ffff };
             self.skip = HEADER_BYTES + length;
+
             if !std::mem::take(&mut self.is_waiting) && !self.editor.wants(frame) {
                 continue;
             }
+
             let payload = at + HEADER_BYTES..at + self.skip;
             if payload.end > buffer.len() {
-                (self.skip, self.is_waiting) = (0, true);
+                self.skip = 0;
+                self.is_waiting = true;
                 return at;
             }
+
             if let Some(edited) = self.editor.edit(frame, &buffer[payload.clone()]) {
                 buffer[at..at + 3].copy_from_slice(&(edited.len() as u64).to_be_bytes()[5..]);
                 self.skip = HEADER_BYTES + edited.len();
@@ -138,6 +144,7 @@ impl<F: Fn(&[u8]) -> Option<Vec<u8>>> FrameEditor for ResponseEditor<'_, F> {
             parts.extend_from_slice(payload);
         }
         let received = if is_split { parts.as_slice() } else { payload };
+
         let Some((&[is_compressed, length @ ..], message)) = received.split_first_chunk::<PREFIX_BYTES>() else {
             self.new_streams.insert(frame.stream, received.to_vec());
             return None;
@@ -146,12 +153,14 @@ impl<F: Fn(&[u8]) -> Option<Vec<u8>>> FrameEditor for ResponseEditor<'_, F> {
         if !(message.len()..=MAX_MESSAGE_BYTES - PREFIX_BYTES).contains(&length) {
             return None;
         }
+
         if message.len() < length {
             if is_compressed != 0 || (self.may_rewrite)(message) {
                 self.new_streams.insert(frame.stream, received.to_vec());
             }
             return None;
         }
+
         // gRPC allows an uncompressed message on a stream that uses compression.
         let rewritten = if is_compressed == 0 { (self.rewrite)(message) } else { (self.rewrite)(&gunzip(message)?) }?;
         let edited = if is_split || PREFIX_BYTES + rewritten.len() > MAX_PAYLOAD_BYTES {
@@ -159,6 +168,7 @@ impl<F: Fn(&[u8]) -> Option<Vec<u8>>> FrameEditor for ResponseEditor<'_, F> {
         } else {
             [&[0][..], &u32::try_from(rewritten.len()).ok()?.to_be_bytes(), &rewritten].concat()
         };
+
         let growth = i64::try_from(edited.len()).ok()? - i64::try_from(payload.len()).ok()?;
         self.offset.0.fetch_add(growth, Ordering::Relaxed);
         Some(edited)

@@ -49,7 +49,8 @@ enum Rejection {
 
 impl Rejection {
     fn of<B>(request: &Request<B>) -> Option<Self> {
-        let (path, headers) = (request.uri().path(), request.headers());
+        let path = request.uri().path();
+        let headers = request.headers();
         let is_websocket = |protocol: &HeaderValue| protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
         if headers.get_all(UPGRADE).iter().any(is_websocket) {
             Some(Self::WebSocket)
@@ -113,8 +114,10 @@ async fn forward(
     if let Some(rejection) = Rejection::of(&request) {
         return Ok(rejection.into_response());
     }
+
     let is_event_stream = EVENT_STREAMS.iter().any(|end| request.uri().path().ends_with(end));
     let is_member_list = request.uri().path().ends_with(MEMBER_LIST_PATH);
+
     let headers = request.headers_mut();
     // Replace any existing value, because the gateway drops a value that is not printable ASCII.
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
@@ -122,9 +125,11 @@ async fn forward(
     for name in [CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE] {
         headers.remove(name);
     }
+
     let mut sender = sender.lock().await;
     sender.ready().await?;
     let response = sender.send_request(request).await?.map(Body::new);
+
     if is_member_list {
         let (mut head, body) = response.into_parts();
         let body = axum::body::to_bytes(body, MAX_MEMBER_LIST_BYTES).await?;
@@ -132,6 +137,7 @@ async fn forward(
         head.headers.remove(TRANSFER_ENCODING);
         return Ok(Response::from_parts(head, members.rewrite_json(&body).map_or(body, Bytes::from).into()));
     }
+
     Ok(if is_event_stream { response.map(one_chunk_per_line) } else { response })
 }
 

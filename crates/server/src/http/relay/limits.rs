@@ -50,7 +50,8 @@ impl ConnectionLimits {
     /// slots.
     pub(super) fn acquire(&self, address: IpAddr) -> Option<ConnectionSlot> {
         let mut counts = self.counts.lock();
-        let (total, from_address) = (counts.total, counts.by_address.get(&address).copied().unwrap_or(0));
+        let total = counts.total;
+        let from_address = counts.by_address.get(&address).copied().unwrap_or(0);
         if total >= self.max_total || from_address >= self.max_total / 4 {
             if counts.last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                 counts.last_warning = Some(clock::monotonic());

@@ -79,6 +79,7 @@ impl ClientRelay {
             .map_err(system_error("prepare the directory server/clients"))?;
         let tls = Mutex::new(load_tls(config, data)?);
         let shared = Arc::new(SharedState { socket, limits: ConnectionLimits::for_this_process(), tls });
+
         // Leave most cores to etcd, which needs far more CPU time per request.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -89,12 +90,14 @@ impl ClientRelay {
             .map_err(system_error("start a thread"))?;
         let handle = runtime.handle().clone();
         let runtime = RelayRuntime(Some(runtime));
+
         let listeners: std::io::Result<Vec<_>> = {
             // A listener is polled by the runtime in which it was created.
             let _entered = handle.enter();
             bound.into_iter().map(|(url, listener)| Ok((url, into_tokio_listener(listener)?))).collect()
         };
         let listeners = listeners.map_err(system_error("listen for clients"))?;
+
         Ok(Self { listeners, shared, handle, _runtime: runtime })
     }
 
@@ -102,21 +105,25 @@ impl ClientRelay {
     pub(crate) async fn run(mut self, state: Arc<ServerState>) {
         let mut tasks = JoinSet::new();
         for access in state.client_urls.configured_kinds() {
-            let (service, shared) = (state.client_urls.clone(), self.shared.clone());
+            let service = state.client_urls.clone();
+            let shared = self.shared.clone();
             tasks.spawn_on(async move { Box::pin(service.run_checks(access, &shared.socket)).await }, &self.handle);
         }
+
         for (url, listener) in std::mem::take(&mut self.listeners) {
             if let Some(warning) = url.warning() {
                 tracing::warn!(event = "client-url-exposed", %url, "{warning}");
             }
             tasks.spawn_on(accept(listener, url, self.shared.clone(), state.clone()), &self.handle);
         }
+
         let mut certificates = state.certificates.clone();
         loop {
             tokio::select! {
                 _ = tasks.join_next() => return,
                 Ok(()) = certificates.changed() => {}
             }
+
             let context = state.context.clone();
             match blocking(move || load_tls(&context.config, &context.data)).await {
                 Ok(Ok(tls)) => *self.shared.tls.lock() = tls,
@@ -140,7 +147,9 @@ async fn accept(listener: TcpListener, url: ClientUrl, shared: Arc<SharedState>,
             state.client_urls.note_over_limit(address.ip());
             continue;
         };
-        let (shared, service, members) = (shared.clone(), state.client_urls.clone(), members.clone());
+        let shared = shared.clone();
+        let service = state.client_urls.clone();
+        let members = members.clone();
         tokio::spawn(async move {
             let tls = url.is_tls.then(|| shared.tls.lock().clone());
             connection::serve(stream, tls, &shared.socket, service.admission(url.access), members).await;

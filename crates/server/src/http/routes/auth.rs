@@ -87,14 +87,17 @@ pub async fn challenge(
     let Some(AuthRequest { client_nonce }) = request else {
         return AuthError::Malformed.to_response();
     };
+
     let server_nonce = match random::random_bytes() {
         Ok(nonce) => nonce,
         Err(error) => return AuthError::Failed(PkiError::Random(error)).to_response(),
     };
+
     let cluster_id = access.cluster_id.borrow().clone();
     let token = access.token.current();
     let kdf = token.parameters();
     session.set_challenge(PendingChallenge { client_nonce, server_nonce, cluster_id: cluster_id.clone(), token });
+
     stream::respond(Ok(AuthChallenge {
         server_nonce,
         kdf,
@@ -114,17 +117,22 @@ pub async fn prove(
     if access.is_blocked(session.peer) {
         return AuthError::TooMany.to_response();
     }
-    let (Some(AuthProof { proof: theirs }), Some(ExpectedProof { token, transcript })) =
-        (request, session.take_expected_proof())
-    else {
+
+    let expected = session.take_expected_proof();
+    let Some(AuthProof { proof: theirs }) = request else {
         return AuthError::Malformed.to_response();
     };
+    let Some(ExpectedProof { token, transcript }) = expected else {
+        return AuthError::Malformed.to_response();
+    };
+
     let checked = async {
         let key = token.key().await?;
         let is_right = proof::verify(ProverRole::Client, &key, &transcript, &theirs)? && !token.is_revoked();
         let ours = if is_right { Some(proof::prove(ProverRole::Server, &key, &transcript)?) } else { None };
         Ok::<_, PkiError>(ours)
     };
+
     match checked.await {
         Ok(Some(ours)) => {
             session.record_proof(token);
@@ -146,7 +154,8 @@ const ON_DISCONNECT: OnDisconnect =
 
 /// `GET /v1/token`: returns the full token.
 pub async fn show_token(State(state): State<Arc<ServerState>>) -> JsonResponse<TokenResponse> {
-    let (data, password) = (state.context.data.clone(), state.context.token.password());
+    let data = state.context.data.clone();
+    let password = state.context.token.password();
     let shown = async {
         let of_token = password.clone();
         let token = blocking(move || quorate_pki::token::with_hash(&data, &of_token)).await??;

@@ -71,10 +71,12 @@ fn own_server_view(state: &ServerState) -> Option<ServerView> {
 /// Describes one server. `status` is the response of its launcher, if any.
 pub(super) fn server_view(seen: &ObservedServer, status: Option<&PolledStatus>) -> ServerView {
     let Member { listed, node, is_self, is_unmanaged, role, report, reason, lag, .. } = seen.member.clone();
-    let said = status.and_then(|status| status.member.as_ref()).filter(|_| seen.member.serves());
+
+    let said = if seen.member.serves() { status.and_then(|status| status.member.as_ref()) } else { None };
     let numbers = report.as_ref().map(|report| [report.revision, report.db_size, report.db_in_use]);
     let numbers = numbers.or(said.map(|said| [said.revision, said.db_size, said.db_in_use]));
     let [revision, db_size, db_in_use] = numbers.map(|all| all.map(Some)).unwrap_or_default();
+
     let (reachable, silent) = match &seen.launcher {
         LauncherReachability::Answers => (Reachability::ControlApi, None),
         _ if report.is_none() => (Reachability::No, None),
@@ -83,6 +85,7 @@ pub(super) fn server_view(seen: &ObservedServer, status: Option<&PolledStatus>) 
             (Reachability::Etcd, Some(format!("its control API is not responding: {why}")))
         }
     };
+
     ServerView {
         node,
         id: listed.id,
@@ -139,6 +142,7 @@ pub(super) fn register_metrics(registry: &mut Registry, state: &ServerState) {
         (members::quorum_summary(ClusterSize::of(&view.members)), serving.count())
     });
     let is_tolerance_known = external.is_none_or(|view| view.is_complete);
+
     for (name, help, count) in [
         ("cluster_members", "Number of members, including learners", size.members),
         ("cluster_voters", "Number of voting members", size.voters),
@@ -157,10 +161,12 @@ pub(super) fn register_metrics(registry: &mut Registry, state: &ServerState) {
         gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
         registry.register(name, help, gauge);
     }
+
     let help = "Number of leader changes seen by this server's health check";
     registry.register("cluster_leader_changes", help, ConstCounter::new(state.view.leader_changes()));
-    let (round_trips, offsets) =
-        (Family::<Labels, Gauge<f64, AtomicU64>>::default(), Family::<Labels, Gauge<f64, AtomicU64>>::default());
+
+    let round_trips = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+    let offsets = Family::<Labels, Gauge<f64, AtomicU64>>::default();
     for server in view.iter().flat_map(|view| &view.servers) {
         let Some(round_trip) = server.round_trip else { continue };
         let labels = [("node", server.node().to_owned())];
@@ -170,6 +176,7 @@ pub(super) fn register_metrics(registry: &mut Registry, state: &ServerState) {
             offsets.get_or_create(&labels).set(clock.millis as f64 / 1000.0);
         }
     }
+
     let help = "Round-trip time to another server's control API";
     registry.register_with_unit("cluster_server_round_trip", help, Unit::Seconds, round_trips);
     let help = "How far another server's clock is ahead of this server's clock";

@@ -13,9 +13,11 @@ use crate::http::routes::cluster_status::server_view;
 
 /// Replaces everything in `status` that would describe a local etcd process.
 pub(super) fn describe_external(status: &mut ServerStatus, service: &ExternalService) {
-    let (view, record) = (service.view(), service.record());
+    let view = service.view();
+    let record = service.record();
     let external =
         ExternalStatus::new(&service.etcd.config, record.previous_cluster.map(|previous| previous.cluster_id));
+
     status.client_urls.clone_from(&external.endpoints);
     status.client_url = external.endpoints.first().cloned().unwrap_or_default();
     status.local_client_url.clone_from(&status.client_url);
@@ -24,6 +26,7 @@ pub(super) fn describe_external(status: &mut ServerStatus, service: &ExternalSer
     status.etcd.version = view.version();
     status.cluster_id = Some(record.cluster_id).filter(|id| !id.is_empty());
     status.disk.fsync_p99_ms = None;
+
     let describe = |member: &quorate_plan::membership::Member| ServerView {
         health: member.serves().then_some(HealthCondition::Healthy),
         ..server_view(&ObservedServer { member: member.clone(), ..ObservedServer::default() }, None)
@@ -34,9 +37,11 @@ pub(super) fn describe_external(status: &mut ServerStatus, service: &ExternalSer
             status.servers.iter().find(|one| one.id == member.id).map(|one| one.name.clone()).unwrap_or_default();
     }
     status.servers_seen = view.taken.map(clock::rfc3339);
+
     status.size = quorum_summary(ClusterSize::of(&view.members));
     // A leader proves that there is a quorum, even if fewer voters are reachable from here.
     status.size.has_quorum = view.serving.is_some();
     status.failures_tolerated = status.size.failures_tolerated;
+
     status.external = Some(external);
 }

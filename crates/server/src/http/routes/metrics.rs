@@ -57,23 +57,28 @@ pub fn render_metrics(
 ) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("quorate");
     register_others(&mut registry);
+
     let condition = HealthSummary::of(status).condition;
     let conditions = Family::<Labels, Gauge>::default();
     for each in HealthCondition::ALL {
         conditions.get_or_create(&[("condition", each.word().to_owned())]).set(i64::from(each == condition));
     }
     registry.register("health", "1 for the server's current condition", conditions);
+
     let help = "1 if the server is healthy or degraded, so that it can serve clients and store their writes";
     let is_healthy = condition != HealthCondition::Unhealthy;
     register_gauge(&mut registry, "etcd_healthy", help, None, f64::from(u8::from(is_healthy)));
+
     status.archive.iter().for_each(|archive| register_archive_metrics(&mut registry, archive));
     status.at_risk.iter().for_each(|risk| register_risk_metrics(&mut registry, risk));
+
     let days = Family::<Labels, Gauge>::default();
     for certificate in &status.certificates {
         let left = i64::try_from(certificate.days_left).unwrap_or(i64::MAX);
         days.get_or_create(&[("name", certificate.name.clone())]).set(left);
     }
     registry.register("certificate_days_left", "Number of whole days until the certificate expires", days);
+
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
@@ -90,11 +95,14 @@ fn register_measurements(registry: &mut Registry, server: &ServerState, wal_fsyn
         }
         None => register_child_metrics(registry, server),
     }
+
     let went_back = server.snapshots.timelines.borrow().conflicts.iter().any(|one| one.code == ErrorCode::EtcdWentBack);
     let help = "1 if the backups have writes that the cluster lacks, and nobody chose to discard them";
     register_gauge(registry, "etcd_went_back", help, None, f64::from(u8::from(went_back)));
+
     let help = "Number of log lines dropped because standard error was blocked";
     register_counter(registry, "log_lines_dropped", help, backlog::dropped_lines());
+
     let health = server.context.health.borrow().clone();
     register_member_metrics(registry, &health);
     cluster_status::register_metrics(registry, server);
@@ -103,9 +111,11 @@ fn register_measurements(registry: &mut Registry, server: &ServerState, wal_fsyn
         let help = "p99 fsync latency of the write-ahead log since etcd started";
         register_gauge(registry, "etcd_wal_fsync_p99", help, Some(Unit::Seconds), seconds);
     }
+
     register_space_metrics(registry, server);
     register_snapshot_metrics(registry, server);
     register_drill_metrics(registry, drills, server.snapshots.history().failed_drill.is_some());
+
     let refused = Gauge::<i64>::default();
     refused.set(i64::try_from(log_line::refused_clients().len()).unwrap_or(i64::MAX));
     let help = "Number of client addresses that etcd rejected in the last 10 minutes because of an expired certificate";
@@ -145,7 +155,8 @@ fn register_child_metrics(registry: &mut Registry, server: &ServerState) {
 
 fn register_build_info(registry: &mut Registry, server: &ServerState) {
     let info = Family::<[(&'static str, String); 3], Gauge>::default();
-    let (etcd, external) = (&server.context.binary, server.context.external.as_ref());
+    let etcd = &server.context.binary;
+    let external = server.context.external.as_ref();
     let labels = [
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
         ("etcd", external.map_or_else(|| etcd.version.to_string(), |external| external.view().version())),
@@ -184,12 +195,10 @@ fn register_member_metrics(registry: &mut Registry, health: &EtcdHealth) {
 
 /// Registers the metrics for the file systems that hold the data and the snapshots.
 fn register_disk_metrics(registry: &mut Registry, storage: &StorageFacts) {
-    let (free, size, inodes, read_only) = (
-        Family::<Labels, Gauge<f64, AtomicU64>>::default(),
-        Family::<Labels, Gauge<f64, AtomicU64>>::default(),
-        Family::<Labels, Gauge<f64, AtomicU64>>::default(),
-        Family::<Labels, Gauge>::default(),
-    );
+    let free = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+    let size = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+    let inodes = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+    let read_only = Family::<Labels, Gauge>::default();
     for (name, disk) in [("data", &storage.data_disk), ("snapshots", &storage.snapshot_disk)] {
         let Some(usage) = disk.as_ref().and_then(|disk| disk.usage) else { continue };
         let labels = [("disk", name.to_owned())];
@@ -214,9 +223,11 @@ fn register_snapshot_metrics(registry: &mut Registry, server: &ServerState) {
     for name in ["etcd_snapshot_save_duration", "etcd_snapshot_save_local_duration"] {
         registry.register_with_unit(name, help, Unit::Seconds, server.snapshots.save_seconds.clone());
     }
+
     let uploads = &server.snapshots.uploads;
     let help = "Time taken to upload a snapshot to object storage, by result";
     registry.register_with_unit("etcd_snapshot_save_s3_duration", help, Unit::Seconds, uploads.seconds.clone());
+
     let history = server.snapshots.history();
     #[allow(clippy::cast_precision_loss, reason = "Prometheus counts in floats; all of these are below 2^53")]
     let mut number = |name: &str, help: &str, unit: Option<Unit>, value: u64| {
@@ -228,6 +239,7 @@ fn register_snapshot_metrics(registry: &mut Registry, server: &ServerState) {
         None,
         history.failures,
     );
+
     let seconds = |text: &str| clock::parse_rfc3339(text).map(clock::unix_seconds);
     let pending = uploads.active();
     number("etcd_snapshot_uploads_pending", "Number of snapshots waiting to be uploaded", None, pending.len() as u64);
@@ -238,6 +250,7 @@ fn register_snapshot_metrics(registry: &mut Registry, server: &ServerState) {
         None,
         failures,
     );
+
     if let Some(last) = uploads.last() {
         if let Some(at) = seconds(&last.manifest.created) {
             number(
@@ -254,6 +267,7 @@ fn register_snapshot_metrics(registry: &mut Registry, server: &ServerState) {
             last.manifest.size,
         );
     }
+
     if let Some(at) = history.last_verified.as_deref().and_then(seconds) {
         number(
             "etcd_snapshot_last_verified_time",
@@ -262,6 +276,7 @@ fn register_snapshot_metrics(registry: &mut Registry, server: &ServerState) {
             at,
         );
     }
+
     let Some(last) = history.last_good else { return };
     if let Some(at) = seconds(&last.created) {
         number(
@@ -290,6 +305,7 @@ fn register_archive_metrics(registry: &mut Registry, archive: &ArchiveStatus) {
                 None => registry.register(name, help, family),
             }
         };
+
     let help = "Newest revision that can be restored from the archive, or 0";
     register("archive_revision", help, None, &|store| Some(store.revision.unsigned_abs()));
     let help = "Age of the oldest change that is not in the archive yet";
@@ -300,6 +316,7 @@ fn register_archive_metrics(registry: &mut Registry, archive: &ArchiveStatus) {
     });
     register("archive", "Size of the archive", Some(Unit::Bytes), &|store| Some(store.bytes));
     register("archive_gaps", "Number of gaps in the current timeline", None, &|store| Some(store.gaps as u64));
+
     let help = "1 if no snapshot reaches the newest changes in the local archive";
     register_gauge(registry, "archive_base_missing", help, None, f64::from(u8::from(archive.is_base_missing)));
 }

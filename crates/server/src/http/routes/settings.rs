@@ -64,7 +64,8 @@ pub async fn check_bucket(
         let mut stores = manage::stores(&state.snapshots, request.s3)?;
         stores.s3 = stores.s3.without(&request.unset);
         let bucket = stores.bucket_to_check().await?;
-        let (place, policy) = (bucket.target().to_string(), check::policy_for(&bucket));
+        let place = bucket.target().to_string();
+        let policy = check::policy_for(&bucket);
         let steps = check::check(&bucket).await;
         if is_in_use {
             // Ignore a failed delete. Keys for an append-only bucket cannot delete, but uploads still work with them.

@@ -47,10 +47,12 @@ const EXTERNAL_POLL_TIMEOUT: std::time::Duration = std::time::Duration::from_sec
 /// slower, so it is meant for output that a person reads.
 pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQuery) -> JsonResponse<ServerStatus> {
     let is_for_person = query.is_some_and(|query| query.split('&').any(|part| part == "fresh=true"));
+
     if let Some(external) = &state.context.external {
         if is_for_person || *state.context.health.borrow() == EtcdHealth::Unknown {
             state.context.defragmentation.check_and_wait(EXTERNAL_POLL_TIMEOUT).await;
         }
+
         users::observe(&state.snapshots, is_for_person).await;
         let mut status = build_own_status(&state, &*sample_disk(&state).await).await;
         let warning = auth_bypass::check_external(external, auth_bypass::versions_in(&status), is_for_person).await;
@@ -58,17 +60,21 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
         status.incidents = state.incidents.incidents();
         return stream::respond(Ok(status));
     }
+
     let view = async { if is_for_person { state.view.fresh().await } else { state.view.recent().await } };
     let (sample, view, ()) = tokio::join!(sample_disk(&state), view, users::observe(&state.snapshots, is_for_person));
     let storage = state.storage.borrow().clone();
     state.disk_sampler.refresh_breakdown(&storage, &state.context.data, &state.snapshots).await;
+
     let mut status = build_status(&state, &sample, condition::assess_now(&state));
     status.encryption = Some(encryption_status(&state).await);
     cluster_status::add_to_status(&mut status, &state, view.as_deref());
     // A leader proves that there is a quorum, even if this server can reach fewer voters.
     let has_leader = |view: &ServersView| cluster_health::quorum_seen(&view.servers) == QuorumStatus::Present;
     status.size.has_quorum |= view.as_deref().is_some_and(has_leader);
-    let (data, invocation) = (&state.context.data, &state.context.config.invocation);
+
+    let data = &state.context.data;
+    let invocation = &state.context.config.invocation;
     let warning = auth_bypass::check_own(data, invocation, auth_bypass::versions_in(&status)).await;
     status.warnings.extend(warning);
     status.warnings.extend(sample.ca_warnings.iter().cloned());
@@ -77,6 +83,7 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     let downgrade = state.context.facts().ok().and_then(|facts| facts.downgrade_target);
     status.warnings.extend(downgrade.map(|target| upgrade::pending_downgrade(target, invocation)));
     status.warnings.extend(state.snapshots.timelines.borrow().move_warning.clone());
+
     status.incidents = state.incidents.incidents();
     status.space = state.space.outlook();
     status.maintenance = state.maintenance_mode.current().await;
@@ -128,6 +135,7 @@ pub(super) fn build_status(
     let is_serving =
         problems.iter().all(|problem| ![ErrorCode::EtcdNotServing, ErrorCode::NoQuorum].contains(&problem.code));
     let child = state.context.child.borrow().clone();
+
     let member = match &*state.context.health.borrow() {
         EtcdHealth::Healthy(facts) if matches!(child.state, ChildState::Running(_)) => Some(MemberStatus {
             name: state.context.member_name.clone(),
@@ -145,11 +153,13 @@ pub(super) fn build_status(
         }),
         _ => None,
     };
+
     let mut archive = state.snapshots.archive.status(&state.snapshots.settings());
     if let Some(archive) = &mut archive {
         archive.earlier_timelines.extend(state.snapshots.timelines.borrow().prunable.iter().cloned());
         archive.earlier_timelines.retain(|timeline| Some(timeline) != archive.timeline.as_ref());
     }
+
     ServerStatus {
         old_data: sample.old_data.clone(),
         healthy: condition == HealthCondition::Healthy,
@@ -223,9 +233,11 @@ fn ineffective_settings(state: &ServerState) -> Vec<SecurityWarning> {
             AdvisedAction::service(ServiceVerb::Restart).command
         ),
     };
+
     let context = &state.context;
     let runs_etcd = context.external.is_none() && context.binary.datastore.is_etcd();
-    let overridden = overridden_options(&context.config.etcd).into_iter().filter(|_| runs_etcd).map(warning);
+    let overridden = if runs_etcd { overridden_options(&context.config.etcd) } else { Vec::new() };
+
     let warnings = context.config_warnings.lock();
     let unused = warnings.iter().filter(|one| one.kind == ProblemKind::NoEffect).map(|one| SecurityWarning {
         code: ErrorCode::SettingOverridden,
@@ -235,7 +247,8 @@ fn ineffective_settings(state: &ServerState) -> Vec<SecurityWarning> {
             AdvisedAction::service(ServiceVerb::Restart).command
         ),
     });
-    overridden.chain(unused).collect()
+
+    overridden.into_iter().map(warning).chain(unused).collect()
 }
 
 fn unread_identities_warning(state: &ServerState) -> Option<SecurityWarning> {
@@ -277,7 +290,11 @@ fn reported_etcd_path(state: &ServerState) -> &Path {
 /// Returns the absolute path of the etcd executable, if it was given to this process directly instead of in the
 /// configuration file.
 fn given_binary(config: &Config) -> Option<String> {
-    let given = config.etcd.binary.as_deref().filter(|_| !config.invocation.etcd.is_empty())?;
+    if config.invocation.etcd.is_empty() {
+        return None;
+    }
+
+    let given = config.etcd.binary.as_deref()?;
     Some(std::path::absolute(given).ok()?.display().to_string())
 }
 
@@ -308,7 +325,8 @@ fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus
 
 async fn encryption_status(state: &ServerState) -> EncryptionStatus {
     let configured = EncryptionStatus::of_config(&state.snapshots.settings().encryption);
-    let (history, password) = (state.snapshots.history(), state.context.token.password());
+    let history = state.snapshots.history();
+    let password = state.context.token.password();
     EncryptionStatus {
         is_token_copied: state.context.copied_tokens.contains(&password),
         token_key: if configured.uses_token() { token_copy::key_id(password).await } else { None },
@@ -328,10 +346,12 @@ fn drills_status(done: &DrillRecord, next: Option<SystemTime>) -> Option<DrillsS
 
 fn uploads_status(state: &ServerState, sample: &DiskSample) -> Option<UploadsStatus> {
     let uploads = &state.snapshots.uploads;
-    let (pending, config) = (uploads.active(), state.snapshots.settings().s3);
+    let pending = uploads.active();
+    let config = state.snapshots.settings().s3;
     if !config.is_on && pending.is_empty() {
         return None;
     }
+
     let last = uploads.last();
     Some(UploadsStatus {
         place: sample.s3.clone().and_then(Result::ok).unwrap_or_default(),
@@ -364,6 +384,7 @@ fn certificate_validities(state: &ServerState) -> Vec<CertificateValidity> {
         };
         return external.view().certificate_expiry.map(of_client).into_iter().collect();
     }
+
     let of_program = |seen: &ClientCertStatus| {
         let not_after = seen.not_after?;
         let days_left = clock::days_until(not_after).unwrap_or(0);
@@ -380,5 +401,6 @@ fn certificate_validities(state: &ServerState) -> Vec<CertificateValidity> {
         .filter_map(of_program)
         .chain(exported_certs::current(state))
         .collect::<Vec<_>>();
+
     state.certificates.borrow().iter().map(CertificateValidity::from).chain(of_programs).collect()
 }

@@ -82,7 +82,8 @@ where
     T: Serialize + Send + 'static,
     W: Future<Output = Result<T, AppError>> + Send + 'static,
 {
-    let (of_work, sending) = (state.clone(), state.answers.subscribe());
+    let of_work = state.clone();
+    let sending = state.answers.subscribe();
     let stopping = async move { wait_for_shutdown_error(&state, on_disconnect).await };
     stream_events(on_disconnect.gone, stopping, sending, |progress| work(of_work, progress))
 }
@@ -151,6 +152,7 @@ async fn forward_events(
             }
         }
     };
+
     let last = match done {
         Some(Ok(line)) => line,
         Some(Err(failure)) => encode_line(&StreamEvent::<()>::Failed(failure.to_report())),

@@ -71,15 +71,18 @@ pub(super) async fn check_change(
     let Some(previous) = previous.filter(|previous| previous.host != wanted.host && involves_name(previous)) else {
         return Ok(None);
     };
+
     let others: Vec<ServerUrl> = record.other_control_urls().filter_map(|url| url.parse().ok()).collect();
     if others.is_empty() {
         return Ok(None);
     }
+
     let has_moved = previous.address().is_some_and(|address| !config.node_ips.contains(&address));
     let timeout = if has_moved { DNS_UPDATE_TIMEOUT } else { RETRY_TIMEOUT };
     let Some(why) = wait_until_reached(config, data, &record.member_id, others, &wanted, timeout).await? else {
         return Ok(None);
     };
+
     let name = previous.address().is_none().then(|| previous.host.clone());
     let problem = ErrorReport::of(&HostNotSwitched { previous, wanted, why, invocation: config.invocation.clone() });
     log_failure!(error, problem.clone(), "ignoring the change of advertise-host until the next start");
@@ -99,10 +102,13 @@ async fn wait_until_reached(
     let listener = TcpListener::bind(SocketAddr::new(config.node_ip(), config.etcd.peer_port)).await;
     let listener = listener.map_err(system_error("listen on the peer port"))?;
     let nonce = random::random_bytes::<16>().map(hex::encode).map_err(system_error("get random numbers"))?;
+
     let mut answering = JoinSet::new();
     answering.spawn(peer::answer(data.clone(), listener, nonce.clone()));
     let request = JoinerProbeRequest { peer_url: wanted.to_string(), nonce };
-    let (begun, mut waiting) = (clock::monotonic(), LogThrottle::default());
+
+    let begun = clock::monotonic();
+    let mut waiting = LogThrottle::default();
     let obstacle = loop {
         let urls: Vec<_> = others.iter().map(|url| (url.to_string(), url.clone())).collect();
         let answers = post_to_all(data, urls, endpoints::PROBE_JOINER, &request, PROBE_TIMEOUT).await?;
@@ -110,22 +116,26 @@ async fn wait_until_reached(
         let Some((url, error)) = answers.into_iter().find_map(|(url, answer)| Some((url, answer.err()?))) else {
             break None;
         };
+
         // The record is out of date if another server moved just before this server stopped.
         if let Some(confirmed) = confirmed
             && let Some(current) = list_others(data, &confirmed, member_id).await
         {
             others = current;
         }
+
         let why = format!("{url} could not confirm the new URL: {}", report_in_one_line(&ErrorReport::of(&error)));
         if begun.elapsed() >= timeout {
             break Some(why);
         }
+
         if waiting.should_log(&why) {
             tracing::info!("waiting to switch to {wanted}: {why}");
             systemd::waiting_for(&format!("waiting to switch to {wanted}: {why}"), None);
         }
         tokio::time::sleep(random::with_jitter(RETRY_INTERVAL)).await;
     };
+
     // Release the peer port for etcd.
     answering.shutdown().await;
     Ok(obstacle)

@@ -74,8 +74,10 @@ pub(in crate::launcher) async fn retire_if_clone(
     if !matches!(state, DataState::Present | DataState::MissingWal) {
         return Ok(false);
     }
+
     let record = record.cloned().unwrap_or_default();
     let Some(own) = own_identity(data, &record).await? else { return Ok(false) };
+
     let mut original = find_original(config, data, &record, &own).await;
     if original.is_none() && has_just_moved(config, &record, &own) {
         original = await_original(config, data, &record, &own).await;
@@ -84,6 +86,7 @@ pub(in crate::launcher) async fn retire_if_clone(
         remember_former_urls(config, data, &record, &own).await?;
         return Ok(false);
     };
+
     clone::decide(copied_server(config, data, &record), original.clone())?;
     // The clone was never a member, so it must not inherit the original's identity or snapshots. If the start is
     // interrupted here, the next start finds the original again.
@@ -95,6 +98,7 @@ pub(in crate::launcher) async fn retire_if_clone(
         ..ClusterRecord::default()
     };
     record_file::change(data, |_| Ok::<_, AppError>(Some(joining)))?;
+
     if let Some(to) = retire_cloned_data(data, &record)? {
         tracing::warn!(
             event = "data-retired",
@@ -104,13 +108,14 @@ pub(in crate::launcher) async fn retire_if_clone(
             "this data was copied from a server that is still running; moved the data aside to join as a new member"
         );
     }
+
     Ok(true)
 }
 
 /// Returns whether this is the member's first start at a new address.
 fn has_just_moved(config: &Config, record: &ClusterRecord, own: &MemberIdentity) -> bool {
-    let (present, server) =
-        (ListenAddresses::client_url(config), record.servers.iter().find(|one| one.member_id == own.member_id));
+    let present = ListenAddresses::client_url(config);
+    let server = record.servers.iter().find(|one| one.member_id == own.member_id);
     server.is_some_and(|server| {
         let has_own_address = |url: &String| {
             url.parse::<ServerUrl>().is_ok_and(|url| url == ServerUrl::new(config.node_ip(), config.etcd.client_port))
@@ -128,7 +133,8 @@ async fn await_original(
     own: &MemberIdentity,
 ) -> Option<OriginalServer> {
     tracing::info!("this server's address has changed; checking that it is not a clone of a server at the old address");
-    let (begun, timeout) = (clock::monotonic(), faults::tunable("QUORATE_TEST_MOVED_MS", ORIGINAL_BOOT_TIMEOUT));
+    let begun = clock::monotonic();
+    let timeout = faults::tunable("QUORATE_TEST_MOVED_MS", ORIGINAL_BOOT_TIMEOUT);
     while begun.elapsed() < timeout {
         tokio::time::sleep(CONNECT_TIMEOUT).await;
         if let Some(original) = find_original(config, data, record, own).await {
@@ -146,7 +152,10 @@ async fn remember_former_urls(
     record: &ClusterRecord,
     own: &MemberIdentity,
 ) -> Result<(), AppError> {
-    let (data, own, present) = (data.clone(), own.clone(), ListenAddresses::client_url(config));
+    let data = data.clone();
+    let own = own.clone();
+    let present = ListenAddresses::client_url(config);
+
     // A name that leads to no other host cannot reveal an original, and 0.3.0 would take this server itself for one.
     let mut own_names = Vec::new();
     for url in record.own_entry().iter().flat_map(|server| &server.client_urls).filter(|url| **url != present) {
@@ -155,11 +164,13 @@ async fn remember_former_urls(
             own_names.push(url.clone());
         }
     }
+
     blocking(move || {
         record_file::change(&data, |mut record| {
             let server = record.servers.iter_mut().find(|server| server.member_id == own.member_id);
             let has_moved = |urls: &[String]| !urls.is_empty() && !urls.contains(&present);
             let Some(server) = server.filter(|server| has_moved(&server.client_urls)) else { return Ok(None) };
+
             let mut former = server.client_urls.clone();
             former.extend(std::mem::take(&mut server.former_urls));
             former.retain(|url| *url != present && !own_names.contains(url));
@@ -198,20 +209,24 @@ fn copied_server(config: &Config, data: &DataDir, record: &ClusterRecord) -> Cop
 /// Periodically looks for another etcd with the same data that did not respond during startup. If it finds one, this
 /// server restarts, and [`retire_if_clone`] then either refuses to start or joins as a new member. Never returns.
 pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, incarnation: watch::Sender<IncarnationState>) {
-    let (config, data) = (&context.config, &context.data);
+    let config = &context.config;
+    let data = &context.data;
     let interval = faults::tunable("QUORATE_TEST_LIVES_MS", CHECK_INTERVAL);
+
     let mut last = ReportDeduplicator::default();
     let mut is_first = true;
     loop {
         // Check early the first time, because a server that was briefly unreachable during startup is soon back.
         let pause = if std::mem::take(&mut is_first) { interval.min(FIRST_CHECK_DELAY) } else { interval };
         tokio::time::sleep(random::with_jitter(pause)).await;
+
         let of_record = data.clone();
         let Ok(Ok(Some(record))) = blocking(move || record_file::load(&of_record)).await else { continue };
         let own = record.identity();
         if !own.is_known() {
             continue;
         }
+
         let is_alone = record.member_count() <= 1;
         let mut original = find_original_at(data, former_urls(config, &record, &own).await, &own).await;
         if original.is_none() && is_alone && !config.servers.is_empty() {
@@ -231,13 +246,15 @@ pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, incarnation:
                 original = find_original_via_peers(config, data, &record, &own).await;
             }
         }
-        if let Some(original) = original.as_ref().filter(|_| !is_alone) {
+
+        if !is_alone && let Some(original) = &original {
             restore_original_peer_url(&context, &own, original).await;
         }
         if original.is_none() && config.advertise_host.is_some() {
             let named = urls_of_other_hosts(config, vec![ListenAddresses::client_url(config)]).await;
             original = find_original_at(data, named, &own).await;
         }
+
         let is_found = original.is_some();
         report_clone(&context, original.map(|original| clone_error_report(&context, &record, original)), &mut last);
         if is_found {
@@ -341,7 +358,8 @@ async fn former_urls(config: &Config, record: &ClusterRecord, own: &MemberIdenti
 /// A name may also lead back here through NAT or a load balancer. That is harmless, because a connection only succeeds
 /// if the certificate has the address, and the addresses in this server's certificate are left out.
 async fn urls_of_other_hosts(config: &Config, urls: Vec<String>) -> Vec<String> {
-    let (own, mut resolved) = (config.certificate_names(), Vec::new());
+    let own = config.certificate_names();
+    let mut resolved = Vec::new();
     for url in urls.iter().filter_map(|url| url.parse::<ServerUrl>().ok()) {
         if url.address().is_some() {
             resolved.push(url);
@@ -447,15 +465,18 @@ async fn locate_member_via(
     if !accepts_connections(url).await {
         return None;
     }
+
     let answer = async {
         let mut connection = RemoteConnection::open(url, credentials).await.ok()?;
         connection.get(endpoints::CLUSTER).await.ok()
     };
     let info = tokio::time::timeout(SERVER_TIMEOUT, answer).await.ok().flatten()?;
+
     let member = info.members.iter().find(|member| member.id == own.member_id && info.cluster_id == own.cluster_id)?;
     if member.client_urls.iter().any(|url| url == present) {
         return Some(MemberLocation::Here);
     }
+
     for url in &member.client_urls {
         if let Some(original) = probe_etcd(data, url, own).await {
             return Some(MemberLocation::Elsewhere(original));

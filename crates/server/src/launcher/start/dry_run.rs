@@ -54,14 +54,17 @@ pub async fn check(
     data.check_etcd_user()?;
     let launcher = running.and_then(|status| i32::try_from(status.launcher.pid).ok());
     ports::check(config, launcher)?;
+
     if let Some(external) = &config.external {
         return Ok(ExternalEtcd::new(external.clone()).check_files().map(|_| None)?);
     }
+
     token_file::check(config, data)?;
     if !(separate_cluster::takes_configured_token(config, data) && first_start::is_unused(data, running.is_none())) {
         token_file::configured_token(config, data)?;
     }
     let mut notice = Box::pin(preflight::check_data(config, data)).await?;
+
     let etcd = binary::find_installed(config, data).await?;
     if etcd.datastore.is_etcd()
         && let Some(record) = record_file::load(data)?
@@ -71,6 +74,7 @@ pub async fn check(
             notice.get_or_insert(StartNotice { what: postponed.message });
         }
     }
+
     check_limits(config, data)?;
     Ok(notice)
 }

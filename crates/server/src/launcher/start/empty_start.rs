@@ -50,7 +50,10 @@ pub(super) fn backup_to_restore(config: &Config, facts: &StartFacts) -> Option<S
 pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: KnownSnapshots) -> KnownSnapshots {
     let mut waiting = LogThrottle::default();
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL).with_jitter();
-    while let Some(failure) = known.unseen.as_ref().filter(|_| is_undecided(config, &known)) {
+
+    while let Some(failure) = &known.unseen
+        && is_undecided(config, &known)
+    {
         let check = config.invocation.action(&["etcd-snapshot", "s3-check"]);
         let create = config.invocation.server_action(&["--new-cluster", "--yes"]).when(ActionCondition::LossAccepted);
         let text = format!(
@@ -58,16 +61,19 @@ pub(super) async fn wait_for_bucket(config: &Config, data: &DataDir, mut known: 
              without this check: {create}"
         );
         let next = Advice::new(text, [check, create]);
+
         let report = ErrorReport { next: None, ..failure.to_report() };
         if waiting.should_log(report.code.name()) {
             let what = "waiting to create the cluster, because the bucket may have backups of it";
             systemd::waiting_with_advice(&format!("{what}: {}", in_one_line(&report.to_string())), Some(next.clone()));
             log_failure!(warn, report.with_next(next), event = "bucket-waiting", "{what}");
         }
+
         backoff.wait().await;
         // Other failures of the directory were reported before the first search.
         let _ = super::snapshot_dir::require(config).await;
         known = known_backups::newest(config, data).await;
     }
+
     known
 }

@@ -93,6 +93,7 @@ pub(crate) async fn wait_for_founder_url(config: &Config, instance: &str) -> Opt
             FoundingRole::Unknown if config.new_cluster => return None,
             FoundingRole::Unknown => {}
         }
+
         let why = describe_unknown_role(&listed, &failures);
         if waiting.should_log(&why) {
             let next = format!(
@@ -133,6 +134,7 @@ async fn probe_server_urls(
         if config.has_address(url) {
             return (ProbedUrl { name: url.clone(), answers: vec![UrlResponder::Here], seems_own: true }, None);
         }
+
         let mut answers = Vec::new();
         let mut failure = None;
         for _ in 0..SELF_CHECK_CONNECTIONS {
@@ -152,10 +154,12 @@ async fn probe_server_urls(
                 }
             }
         }
+
         let may_be_own = answers.is_empty() && url.port == config.supervisor_port;
         let seems_own = config.is_own(url) || (may_be_own && resolves_only_to(url, &config.node_ips).await);
         (ProbedUrl { name: url.clone(), answers, seems_own }, failure)
     });
+
     let (listed, failures): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
     (listed, failures.into_iter().flatten().collect())
 }
@@ -213,8 +217,11 @@ async fn run_rounds(
     let attempt = random::random_bytes::<16>().map(hex::encode).map_err(system_error("get random numbers"))?;
     let started = clock::monotonic();
     let mut waiting = LogThrottle::default();
+
     let parts = token::parse(token.reveal())?;
-    let (has_hash, password) = (parts.hash.is_some(), Secret::new(parts.password.to_owned()));
+    let has_hash = parts.hash.is_some();
+    let password = Secret::new(parts.password.to_owned());
+
     loop {
         // The CA that the hash refers to only exists after the restore, so the founders agree with the password alone.
         let token = if founders.restores() { &password } else { token };
@@ -222,11 +229,13 @@ async fn run_rounds(
         if seen.iter().any(|(_, seen)| matches!(seen, PeerFounderState::HasCluster)) {
             return Ok(FoundingOutcome::Join);
         }
+
         let reachable: Vec<ServerUrl> = seen
             .iter()
             .filter(|(_, seen)| matches!(seen, PeerFounderState::Forming))
             .map(|(url, _)| url.clone())
             .collect();
+
         if let Some(refusal) = refusal.get() {
             all_forming_since = all_forming_since.or((reachable.len() == others.len()).then(clock::monotonic));
             if all_forming_since.is_some_and(|since| since.elapsed() >= REFUSAL_DELAY) {
@@ -240,10 +249,12 @@ async fn run_rounds(
                 systemd::waiting_with_advice(&why, next.map(|text| Advice { text, actions: refusal.actions.clone() }));
             }
         }
+
         if !founders.may_bootstrap() {
             tokio::time::sleep(random::with_jitter(ROUND_INTERVAL)).await;
             continue;
         }
+
         // A token with a CA hash belongs to an existing cluster. Only a restored cluster can match that hash.
         let is_of_cluster = has_hash && !founders.restores();
         let state = founders.state();
@@ -253,6 +264,7 @@ async fn run_rounds(
             || config.new_cluster
             || reachable.len() == others.len()
             || started.elapsed() >= EARLIER_FOUNDER_TIMEOUT;
+
         let mut waits_for = describe_unreachable(&seen);
         let is_silent = waits_for.is_some();
         if is_due && !is_of_cluster && state.proposes(&reachable, config.new_cluster) {
@@ -262,11 +274,13 @@ async fn run_rounds(
                 ProposalOutcome::HasCluster => return Ok(FoundingOutcome::Join),
             }
         }
+
         if is_of_cluster {
             let what = "the token contains the CA hash of an existing cluster, but none of the servers in `server` \
                  has a cluster";
             waits_for = Some(waits_for.map_or_else(|| what.to_owned(), |why| format!("{what}; {why}")));
         }
+
         let why = waits_for
             .unwrap_or_else(|| "all servers have responded, and another server is about to bootstrap it".into());
         if started.elapsed() >= Duration::from_secs(1) && waiting.should_log(&why) {
@@ -284,6 +298,7 @@ async fn run_rounds(
             tracing::info!(event = "founders-waiting", next, "waiting to bootstrap the cluster: {why}");
             systemd::waiting_for(&format!("waiting to bootstrap the cluster: {why}"), next);
         }
+
         tokio::time::sleep(random::with_jitter(ROUND_INTERVAL)).await;
     }
 }
@@ -318,7 +333,10 @@ async fn query_founders(
         let opened = RemoteConnection::open_unless_self(url, token, instance).await;
         (url.clone(), opened.map(|connection| connection.challenge.clone()))
     });
-    let (mut seen, mut obstacles, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut seen = Vec::new();
+    let mut obstacles = Vec::new();
+    let mut failures = Vec::new();
     for (url, answer) in join_all(asked).await {
         seen.push(match answer {
             Err(RemoteError::Itself { .. }) => (url, PeerFounderState::Here),
@@ -333,6 +351,7 @@ async fn query_founders(
             }
         });
     }
+
     match final_obstacle(&obstacles) {
         Some(last) if !seen.iter().any(|(_, seen)| matches!(seen, PeerFounderState::HasCluster)) => {
             Err(failures.swap_remove(last).into())
@@ -366,9 +385,11 @@ async fn propose(
         restores: founders.restores(),
         granted_by: Vec::new(),
     };
+
     for url in &state.list {
         let answer = if *url == state.own {
-            let (founders, request) = (founders.clone(), request.clone());
+            let founders = founders.clone();
+            let request = request.clone();
             blocking(move || founders.answer(&request)).await??
         } else if reachable.contains(url) {
             match request_grant(url, &request, token, instance).await {
@@ -388,11 +409,13 @@ async fn propose(
         } else {
             continue;
         };
+
         match answer {
             GrantAnswer::Granted => request.granted_by.push(url.clone()),
             GrantAnswer::HasCluster => return Ok(ProposalOutcome::HasCluster),
             GrantAnswer::OtherList(other) => {
-                let (own, other) = (comma_separated(&state.list), comma_separated(&other));
+                let own = comma_separated(&state.list);
+                let other = comma_separated(&other);
                 return Err(FoundingError::OtherList { url: url.clone(), own, other }.into());
             }
             GrantAnswer::GrantedTo(other) if *url == state.own => {
@@ -404,6 +427,7 @@ async fn propose(
             GrantAnswer::GrantedTo(_) => {}
         }
     }
+
     // Ask again the founders that had granted to another proposer, which may have given its own grant to this server in
     // the meantime.
     for url in state.list.iter().filter(|url| reachable.contains(url)) {
@@ -413,7 +437,10 @@ async fn propose(
             request.granted_by.push(url.clone());
         }
     }
-    let (shared, attempt, granted_by) = (founders.clone(), attempt.to_owned(), request.granted_by.clone());
+
+    let shared = founders.clone();
+    let attempt = attempt.to_owned();
+    let granted_by = request.granted_by.clone();
     let has_begun = blocking(move || shared.commit_to_bootstrap(&attempt, &granted_by)).await??;
     Ok(if has_begun { ProposalOutcome::Accepted } else { ProposalOutcome::Waiting(absent) })
 }

@@ -57,9 +57,9 @@ pub(super) fn check_network(config: &Config, remembered: Option<&ClusterRecord>)
     let remembered = remembered.filter(|record| record.member_count() > 1);
     let own = remembered.and_then(ClusterRecord::own_entry);
     let mut hosts = own.into_iter().flat_map(|own| &own.peer_urls).filter_map(|url| url.parse::<ServerUrl>().ok());
-    match hosts.find(needs_network).filter(|_| config.is_offline) {
-        Some(url) => Err(HostCheckError::NoNetwork(url.host)),
-        None => Ok(()),
+    match hosts.find(needs_network) {
+        Some(url) if config.is_offline => Err(HostCheckError::NoNetwork(url.host)),
+        _ => Ok(()),
     }
 }
 
@@ -80,19 +80,28 @@ pub fn missing_network(loaded: &LoadedConfig, waited: Duration) -> Option<String
         // Another interface may only have been quicker to come up.
         let is_booting = host::uptime().is_some_and(|uptime| uptime < 4 * OWN_ADDRESS_TIMEOUT);
         let may_wait = is_booting && waited < OWN_ADDRESS_TIMEOUT && host::container_runtime().is_none();
-        let address = config.missing_address.filter(|_| may_wait)?;
+        if !may_wait {
+            return None;
+        }
+        let address = config.missing_address?;
         return Some(format!("this host does not have this server's address {address} yet"));
     }
+
     let data = DataDir::new(&config.data_dir);
     if !has_data(&data) {
         return None;
     }
+
     if let Err(errors) = &loaded.config {
-        let is_it = errors.code() == ErrorCode::AddressUnavailable;
-        return errors.problems.first().filter(|_| is_it).map(|problem| problem.message.clone());
+        if errors.code() != ErrorCode::AddressUnavailable {
+            return None;
+        }
+        return errors.problems.first().map(|problem| problem.message.clone());
     }
+
     let record = record_file::load(&data).ok()??;
     let missing = check_network(config, Some(&record)).err().map(|why| why.to_string());
+
     let url = record.own_entry()?.peer_urls.first()?.clone();
     let had_address = needs_network(&url.parse().ok()?);
     let is_awaited =

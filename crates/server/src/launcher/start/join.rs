@@ -161,6 +161,7 @@ impl Joiner<'_> {
         let is_final = if self.config.advertise_host.is_some() { join::is_final_with_names } else { join::is_final };
         // The code of the last rejection, and when that code was first seen.
         let mut refused: Option<(ErrorCode, Instant)> = None;
+
         loop {
             let why = match self.try_once(&mut waiting, &mut before).await {
                 Ok(joined) => return Ok(Some(joined)),
@@ -176,7 +177,8 @@ impl Joiner<'_> {
                     why
                 }
                 Err(JoinAttemptError::Permanent(failure)) => {
-                    let (code, now) = (failure.code(), clock::monotonic());
+                    let code = failure.code();
+                    let now = clock::monotonic();
                     let since = refused.filter(|(last, _)| *last == code).map_or(now, |(_, since)| since);
                     refused = Some((code, since));
                     if is_final(code, now.duration_since(since)) {
@@ -188,6 +190,7 @@ impl Joiner<'_> {
                     RetryReason::of(failure.to_report())
                 }
             };
+
             let hint = why.hint(self.returns.then_some(&restore));
             report_waiting(&mut waiting, &format!("waiting to join: {}", why.why), hint.as_deref());
             backoff.wait().await;
@@ -232,6 +235,7 @@ impl Joiner<'_> {
                             }
                         }
                     }
+
                     obstacles.push(match &error {
                         RemoteError::Itself { url } if !resolves_only_to_self(self.config, url).await => {
                             JoinObstacle::Passing
@@ -242,17 +246,20 @@ impl Joiner<'_> {
                 }
             }
         }
+
         if failures.is_empty() {
             return Err(permanent(JoinError::NoServer));
         }
         if let Some(last) = join::final_obstacle(&obstacles) {
             return Err(JoinAttemptError::Permanent(join_failure(failures.swap_remove(last))));
         }
+
         let reports: Vec<ErrorReport> = failures.iter().map(|error| ErrorReport::of(error)).collect();
         let why: Vec<String> = reports.iter().map(report_in_one_line).collect();
         // Servers that are all waiting for each other would wait forever, so the operator needs a different hint.
         let is_circle =
             failures.iter().all(|error| matches!(error, RemoteError::NotReady { .. } | RemoteError::Itself { .. }));
+
         // Prefer the hint for a URL that does not lead back to this server, because it is more useful.
         let is_itself = |error: &RemoteError| matches!(error, RemoteError::Itself { .. });
         let may_lack_quorum = failures.iter().all(|error| is_itself(error) || suggests_no_quorum(error.code()));
@@ -262,6 +269,7 @@ impl Joiner<'_> {
         } else {
             others.into_iter().find_map(|(_, report)| report.next)
         };
+
         Err(JoinAttemptError::Temporary(RetryReason {
             why: why.join("; "),
             next,
@@ -316,9 +324,11 @@ impl Joiner<'_> {
         let unreached = self.probe_members(info).await;
         let tls = ClientTls::launcher(self.data).map_err(permanent)?;
         let mut connection = RemoteConnection::open(&info.control_url, &ControlCredentials::Launcher(tls)).await?;
+
         let record = self.joining_record(info);
         quorate_etcd::cluster::record_file::write(self.data, &record).map_err(permanent)?;
         faults::point("join::record").map_err(system_error("join the cluster")).map_err(permanent)?;
+
         let request = JoinRequest {
             node: self.config.node_name.clone(),
             member_name: self.member_name.clone(),
@@ -331,6 +341,7 @@ impl Joiner<'_> {
             nonce,
             unreached,
         };
+
         let joined: JoinResponse = connection
             .stream(endpoints::JOIN, &request, STALL_TIMEOUT, |what, _, _| {
                 if !what.is_empty() {
@@ -338,6 +349,7 @@ impl Joiner<'_> {
                 }
             })
             .await?;
+
         let started = faults::point("join::start").map_err(system_error("start etcd as a learner"));
         match started {
             Ok(()) => {
@@ -349,6 +361,7 @@ impl Joiner<'_> {
                     through = info.node,
                     "added to the cluster as a learner; copying its data"
                 );
+
                 // Record the member ID now, because the learner could be removed before it is ever healthy.
                 let record = ClusterRecord { member_id: joined.member_id.clone(), ..self.joining_record(&joined.info) };
                 Ok(JoinedCluster {

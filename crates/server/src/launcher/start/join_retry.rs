@@ -40,8 +40,10 @@ impl RetryReason {
     /// Returns the hint to show. A reset or a `restore` is only suggested to a former member, and never if the join
     /// failed for a reason that they would not fix.
     pub(super) fn hint(&self, restore: Option<&str>) -> Option<String> {
-        let recovery = restore.filter(|_| self.may_lack_quorum);
-        recovery.map(|restore| format!("{NO_QUORUM_HINT}. {restore}")).or_else(|| self.next.clone())
+        match restore {
+            Some(restore) if self.may_lack_quorum => Some(format!("{NO_QUORUM_HINT}. {restore}")),
+            _ => self.next.clone(),
+        }
     }
 }
 

@@ -165,21 +165,25 @@ pub(crate) async fn prepare(
     let lock = lock_and_clean_up(config, data, grace).await?;
     adopt::take_over(config, data).await?;
     on_locked();
+
     let undecided = resolve_interrupted_recovery(config, data).await?;
     ca_recovery::recover(config, data).await?;
     if let StartStep::RestoreFirst(backup) = Box::pin(separate_cluster::leave_if_unused(config, data)).await? {
         return Ok(StartStep::RestoreFirst(backup));
     }
     add_new_names(config, data).await?;
+
     let (mut found, settled) = verify_or_retire_data(config, data, undecided.as_ref()).await?;
     let (plan, facts) = match Box::pin(decide_start(config, data, &mut found)).await? {
         StartStep::Ready(decided) => decided,
         StartStep::RestoreFirst(backup) => return Ok(StartStep::RestoreFirst(backup)),
     };
+
     let need =
         if settled.remote.is_some() { RemotePortNeed::No } else { remote_port_need(config, data, &plan, &found) };
     let ports = ports::claim(config, need, monitoring).await?;
     let fsync_p99 = check_host(config, data, plan.decision != StartDecision::Resume)?;
+
     let etcd = match plan.decision {
         // Check the version again, because finishing an interrupted recovery may have replaced the data.
         StartDecision::Resume => etcd.for_data(config, data, data_version(data, found.remembered.as_ref())).await?,
@@ -187,19 +191,22 @@ pub(crate) async fn prepare(
         // The join determines the version.
         StartDecision::Join => etcd.clone(),
     };
+
     let changes_version = check_version(data, &plan, &found, etcd.version)?;
     let ChosenEtcd { etcd, postponed_upgrade } = match &found.remembered {
         Some(record) if changes_version => Box::pin(upgrade::save_before_change(config, data, record, etcd)).await?,
         _ => ChosenEtcd { etcd, postponed_upgrade: None },
     };
+
     let mut kept_host = None;
     if plan.decision == StartDecision::Resume {
         warn_about_ignored_servers(config, found.remembered.as_ref());
         let runs_raft = undecided.is_none() && binary::datastore(config, data).is_etcd();
-        if let Some(record) = found.remembered.as_ref().filter(|_| runs_raft) {
+        if runs_raft && let Some(record) = &found.remembered {
             kept_host = advertised_host::check_change(config, data, record).await?;
         }
     }
+
     let start = StartContext {
         config: &with_kept_host(config.clone(), kept_host.as_ref()),
         data,
@@ -216,6 +223,7 @@ pub(crate) async fn prepare(
         StartStep::Ready(begun) => begun,
         StartStep::RestoreFirst(backup) => return Ok(StartStep::RestoreFirst(backup)),
     };
+
     Ok(StartStep::Ready(PreparedStart {
         lock,
         etcd: begun.etcd,
@@ -250,7 +258,8 @@ pub(crate) fn with_kept_host(config: Config, kept: Option<&KeptHost>) -> Config 
 /// Adds new names and addresses to the certificates before the other servers see them, because they would not trust a
 /// server that has moved. Failures are left to `start_mode`, which checks the certificates in full.
 async fn add_new_names(config: &Config, data: &DataDir) -> Result<(), AppError> {
-    let (data, names) = (data.clone(), config.certificate_names());
+    let data = data.clone();
+    let names = config.certificate_names();
     let has_right_time = matches!(host_checks::check_clock(&data), Ok(None));
     if has_right_time && let Err(error) = blocking(move || certificates::add_missing_names(&data, &names)).await? {
         tracing::debug!(%error, "cannot renew the certificates yet");
@@ -270,15 +279,18 @@ async fn verify_or_retire_data(
         check_network(config, found.remembered.as_ref())?;
         Ok::<_, AppError>(found)
     };
+
     if let Some(journal) = undecided {
         // Do not survey the other servers yet. Their view of the cluster only matters once the restore is decided.
         return Ok((DiskState { remembered: Some(journal.after.clone()), ..look()? }, RejoinOutcome::default()));
     }
+
     shared_database::resume_replacing(config, data).await?;
     if binary::datastore(config, data).is_shared() {
         // The database is the source of truth, so there is no need to ask the other servers.
         return Ok((resolve_missing_copy(config, data, look()?).await?, RejoinOutcome::default()));
     }
+
     removed::check(data, config).await?;
     let mut found = look()?;
     if clone_detection::retire_if_clone(config, data, found.state, found.remembered.as_ref()).await? {
@@ -287,6 +299,7 @@ async fn verify_or_retire_data(
         // The check has recorded any previous address, so that the second check does not wait for it again.
         found.remembered = quorate_etcd::cluster::record_file::load(data)?;
     }
+
     let settled = rejoin::reconcile_data(config, data, found.state, found.remembered.as_ref()).await?;
     // Check again, because clones of one machine that boot together can only see each other now.
     let is_unanswered = !settled.others_serve && !config.servers.is_empty();
@@ -376,12 +389,14 @@ async fn decide_start(
 ) -> Result<StartStep<(StartPlan, StartFacts)>, AppError> {
     let mut facts = start_facts(config, data, found)?;
     durable::remove_file(&data.external())?;
+
     let decision = start::plan(&facts).map(|plan| plan.decision).ok();
     let needs_backups = preflight::needs_backups(&facts);
     if needs_backups {
         snapshot_dir::require(config).await?;
     }
     let mut known = if needs_backups { known_backups::newest(config, data).await } else { KnownSnapshots::default() };
+
     if decision == Some(StartDecision::NewCluster)
         && found.remembered.is_none()
         && empty_start::is_undecided(config, &known)
@@ -393,6 +408,7 @@ async fn decide_start(
             facts = start_facts(config, data, found)?;
         }
     }
+
     let plan = match preflight::decide(config, &mut facts, &known)? {
         StartStep::Ready(plan) => plan,
         StartStep::RestoreFirst(backup) => return Ok(StartStep::RestoreFirst(backup)),
@@ -400,6 +416,7 @@ async fn decide_start(
     if let Some(failure) = known.unseen {
         log_failure!(warn, failure.to_report(), "cannot list this server's snapshots in object storage");
     }
+
     if plan.decision == StartDecision::NewCluster && !found.joins_database {
         served::update(data, ServedTimelines::begin_empty)?;
         // CAs that already exist may have clients, and --new-cluster is never an accident.
@@ -411,6 +428,7 @@ async fn decide_start(
     } else if let (DataState::Present, Some(cluster)) = (found.state, &found.remembered) {
         served::check_unrecorded_run(data, cluster)?;
     }
+
     Ok(StartStep::Ready((plan, facts)))
 }
 
@@ -420,7 +438,8 @@ fn check_version(data: &DataDir, plan: &StartPlan, found: &DiskState, binary: Et
     for note in &plan.notes {
         tracing::warn!("{note}");
     }
-    let remembered = found.remembered.as_ref().filter(|_| plan.decision == StartDecision::Resume);
+
+    let remembered = if plan.decision == StartDecision::Resume { found.remembered.as_ref() } else { None };
     let Some((cluster, last)) = remembered.and_then(|cluster| Some((cluster, cluster.etcd_version?))) else {
         return Ok(false);
     };

@@ -90,13 +90,17 @@ pub(crate) enum RemotePortNeed {
 /// Returns every address that etcd listens on, with the option that sets its port.
 fn etcd_addresses(config: &Config) -> impl Iterator<Item = (SocketAddr, &'static str)> {
     let addresses = ListenAddresses::of(config);
-    let wanted = [
-        (addresses.client, "etcd-client-port"),
-        (addresses.peer, "etcd-peer-port"),
-        (addresses.metrics, "etcd-metrics-port"),
-    ];
-    let wanted = wanted.into_iter().filter(|_| config.external.is_none());
-    wanted.flat_map(|(addresses, option)| addresses.into_iter().map(move |address| (address, option)))
+    let wanted = if config.external.is_none() {
+        vec![
+            (addresses.client, "etcd-client-port"),
+            (addresses.peer, "etcd-peer-port"),
+            (addresses.metrics, "etcd-metrics-port"),
+        ]
+    } else {
+        Vec::new()
+    };
+
+    wanted.into_iter().flat_map(|(addresses, option)| addresses.into_iter().map(move |address| (address, option)))
 }
 
 /// Returns the address of each URL for clients without a certificate, with the option that lists it.
@@ -180,7 +184,8 @@ pub(crate) fn bind_remote(config: &Config) -> Result<TcpListener, PortError> {
 /// another server instead of waiting for a slow startup.
 pub(crate) fn bind_client_urls(config: &Config) -> Result<Vec<(ClientUrl, TcpListener)>, PortError> {
     let bind_url = |url: &ClientUrl| {
-        let (address, option) = (url.address, url.access.option());
+        let address = url.address;
+        let option = url.access.option();
         let listener = bind(address, option)?;
         // The standard library's backlog of 128 overflows when many clients reconnect at once. Like etcd, use the
         // kernel's limit.

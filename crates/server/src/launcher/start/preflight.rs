@@ -104,7 +104,8 @@ pub(super) fn decide(
         && plan.decision == StartDecision::NewCluster
         && !facts.new_cluster
     {
-        let (file, data_dir) = (file.clone(), facts.data_dir.clone());
+        let file = file.clone();
+        let data_dir = facts.data_dir.clone();
         return Err(ErrorReport::of(&WasAdopted { file, data_dir, start: config.invocation.server("--new-cluster") }));
     }
     Ok(StartStep::Ready(plan))
@@ -144,10 +145,13 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
     if adopt::check_start(config, data)?.is_some() {
         return notice("this server will take over the member of this host's etcd, once that etcd has stopped");
     }
-    let (is_running, datastore) = (lock::is_taken(data), binary::datastore(config, data));
+
+    let is_running = lock::is_taken(data);
+    let datastore = binary::datastore(config, data);
     // This also checks who owns the files, which matters if `etcd-user` has changed.
     let state = if is_running { data_state(data)? } else { data_checks::offline_data_state(data)? };
     let found = DiskState { remembered: record_file::load(data)?, state, joins_database: false };
+
     if is_restore_unfinished(data)? {
         return notice("this server will first finish or roll back a reset or restore");
     }
@@ -158,6 +162,7 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
     if removed::returning_member(data, config).await?.is_some() {
         return notice("this server was removed from its cluster, and will join it again");
     }
+
     let record = found.remembered.clone().unwrap_or_default();
     if state == DataState::Present {
         if datastore.is_etcd() {
@@ -171,6 +176,7 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
             return Err(DamagedData(fault.message_with_causes()).into());
         }
     }
+
     let mut facts = start_facts(config, data, &found)?;
     let searches = needs_backups(&facts) || (state != DataState::Present && facts.is_founder && !record.was_healthy());
     let known = if searches { known_backups::newest(config, data).await } else { KnownSnapshots::default() };
@@ -180,6 +186,7 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
         }
         StartStep::Ready(plan) => plan.decision,
     };
+
     if decision == StartDecision::NewCluster {
         host_checks::check_space(data, true)?;
         if let Some(dir) = config.snapshot.dir.clone() {
@@ -189,6 +196,7 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
             .await??;
         }
     }
+
     match decision {
         StartDecision::Resume => Ok(None),
         StartDecision::NewCluster if found.remembered.is_none() && empty_start::is_undecided(config, &known) => {

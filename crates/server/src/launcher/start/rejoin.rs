@@ -108,7 +108,9 @@ impl RejoinCheck<'_> {
         let port = ports::bind_remote(self.config).ok()?;
         let token = TokenHolder::new(quorate_pki::token::load(self.data).ok()?).ok()?;
         let remote = RemoteListener::start(port, token, self.data, ServerTls::load(self.data).ok()?).ok()?;
-        let (node, data, record) = (self.config.node_name.clone(), self.data.clone(), self.record.clone());
+        let node = self.config.node_name.clone();
+        let data = self.data.clone();
+        let record = self.record.clone();
         remote.serve_starting(&Arc::new(StartingServer { node, data, record }));
         Some(remote)
     }
@@ -117,17 +119,22 @@ impl RejoinCheck<'_> {
     async fn run(&self) -> Result<RejoinOutcome, AppError> {
         let (mut own, unusable) = self.own_member().await?;
         self.store_last_quorum(&own).await?;
+
         let mut waiting = LogThrottle::default();
         let mut history = SurveyHistory::default();
         let mut survey = ClusterSurvey::new(self.config);
         let begun = clock::monotonic();
         let timeout = own.answer_timeout(clock::unix_seconds(clock::now()));
+
         loop {
             self.query_servers(&mut survey, &own).await;
             let answers = survey.answers();
-            if let Some(newer) = survey.newer_cas.take().filter(|_| answers.is_empty()) {
+            if let Some(newer) = survey.newer_cas.take()
+                && answers.is_empty()
+            {
                 return Err(newer.into());
             }
+
             let is_decided = answers.iter().any(|answer| rejoin::is_decisive(&own, answer));
             let decision = history.decide(&own, &answers, unusable.is_none(), begun.elapsed());
             let (why, next) = match (decision, unusable.as_deref()) {
@@ -163,6 +170,7 @@ impl RejoinCheck<'_> {
                 }
                 (RejoinDecision::Wait(reason), _) => self.describe_wait(&reason),
             };
+
             report_wait(&why, next, &mut waiting);
             tokio::time::sleep(random::with_jitter(RETRY_INTERVAL)).await;
             // Survey all servers again, and reload the announcement in case it was withdrawn.
@@ -175,7 +183,8 @@ impl RejoinCheck<'_> {
     /// etcd starts, because etcd then modifies the WAL.
     async fn store_last_quorum(&self, own: &LocalMemberState) -> Result<(), AppError> {
         if let Some(quorum) = own.quorum.clone().filter(|quorum| self.record.quorum.as_ref() != Some(quorum)) {
-            let (data, id) = (self.data.clone(), self.record.cluster_id.clone());
+            let data = self.data.clone();
+            let id = self.record.cluster_id.clone();
             blocking(move || record_file::record_quorum(&data, &id, quorum.at, quorum.applied, &[])).await??;
         }
         Ok(())
@@ -210,8 +219,10 @@ impl RejoinCheck<'_> {
     /// Returns the end of maintenance mode, if the mode postpones replacing this server's unusable data.
     fn postponed_until<'s>(&self, answers: &'s [SurveyAnswer]) -> Option<&'s str> {
         let mut serving = answers.iter().filter(|answer| answer.has_quorum);
-        let until = serving.find_map(|answer| answer.maintenance_until.as_deref());
-        until.filter(|_| self.record.distrust_cause().is_none_or(DistrustCause::waits_for_maintenance))
+        let until = serving.find_map(|answer| answer.maintenance_until.as_deref())?;
+
+        let waits_for_maintenance = self.record.distrust_cause().is_none_or(DistrustCause::waits_for_maintenance);
+        waits_for_maintenance.then_some(until)
     }
 
     /// Returns the state of the local member and, if its data is unusable, the reason.
@@ -318,6 +329,7 @@ impl RejoinCheck<'_> {
         let joining = JoinTarget { cluster_id: joining, control_urls: &control_urls };
         let missing_writes = missing.map(|writes| MissingWrites { writes });
         let retired = retire_data(self.data, self.record, joining, reason, missing_writes)?;
+
         if let Some(to) = retired {
             tracing::warn!(
                 event = "data-retired",
@@ -334,6 +346,7 @@ impl RejoinCheck<'_> {
                 );
             }
         }
+
         Ok(RejoinOutcome { is_retired: true, ..RejoinOutcome::default() })
     }
 }

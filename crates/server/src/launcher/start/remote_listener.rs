@@ -129,13 +129,16 @@ impl RemoteListener {
     /// Serves all routes, and keeps the certificate and the advertised cluster ID up to date. Only returns if the
     /// listener fails.
     async fn run(mut self, state: Arc<ServerState>) {
-        let (mut certificates, mut health) = (state.certificates.clone(), state.context.health.clone());
+        let mut certificates = state.certificates.clone();
+        let mut health = state.context.health.clone();
         certificates.mark_changed();
+
         // etcd only reports its cluster once it has a quorum. Until then, founders must not take this server for empty.
         let data = state.context.data.clone();
         if let Ok(Ok(Some(record))) = blocking(move || record_file::load(&data)).await {
             self.cluster_id.send_replace(record.cluster_id);
         }
+
         let router = rights::remote_router(&self.access, &ServedRoutes::Server(&state));
         loop {
             if let EtcdHealth::Healthy(facts) = &*health.borrow_and_update() {
@@ -145,6 +148,7 @@ impl RemoteListener {
                     is_new
                 });
             }
+
             tokio::select! {
                 _ = self.serving.join_next() => return,
                 Ok(()) = health.changed() => {}
@@ -178,6 +182,7 @@ async fn start_when_port_is_free(state: &ServerState) -> RemoteListener {
     let context = &state.context;
     loop {
         tokio::time::sleep(BIND_RETRY_INTERVAL).await;
+
         let of_port = context.clone();
         let bound = blocking(move || {
             Ok::<_, AppError>((ports::bind_remote(&of_port.config)?, ServerTls::load(&of_port.data)?))
@@ -186,6 +191,7 @@ async fn start_when_port_is_free(state: &ServerState) -> RemoteListener {
             let (port, tls) = bound.await??;
             RemoteListener::start(port, context.token.clone(), &context.data, tls)
         };
+
         match started.await {
             Ok(server) => {
                 state.cluster.is_listening.store(true, Ordering::Relaxed);

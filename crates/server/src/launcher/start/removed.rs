@@ -74,12 +74,14 @@ impl Diagnostic for RemovedFromCluster {
                 self.invocation.server("--cluster-reset --force")
             ));
         }
+
         // Suggest a restore, because etcd cannot create a cluster from data whose log contains the removal of its only
         // member. `--force` is needed because the old cluster may still be serving and would object.
         let own = format!(
             "To create a separate cluster from the newest backup instead: {}",
             self.invocation.server("--cluster-reset --cluster-reset-restore-path=@latest --force")
         );
+
         let may_return = self.removal.as_ref().is_some_and(|removal| removal.may_return);
         Some(if may_return && self.joins {
             format!("start this server again to rejoin as a new member. {own}")

@@ -147,11 +147,13 @@ pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<S
     if config.new_cluster && data.first_start().exists() {
         durable::remove_file(&data.first_start())?;
     }
+
     let joins = config.servers.iter().any(|url| !config.is_own(url)) && data.datastore() == Some(Datastore::Etcd);
     let restores = config.restore_if_new.as_ref();
     if !(joins || restores.is_some() || config.cluster_init) || !is_unused(data, true).await {
         return Ok(StartStep::Ready(()));
     }
+
     let own = record_file::load(data)?.unwrap_or_default().cluster_id;
     let leaves = match restores {
         _ if joins && has_other_token(config, data) => {
@@ -169,6 +171,7 @@ pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<S
         // With its own token, this may be the first server, which the other servers are about to join.
         _ => joins && ListedServers::ask(config, "").await.in_other_cluster(&own).next().is_some(),
     };
+
     if leaves {
         first_start::leave_cluster(data)?;
     }
@@ -178,11 +181,13 @@ pub(super) async fn leave_if_unused(config: &Config, data: &DataDir) -> Result<S
 /// Checks whether the configured token opens another cluster's backups. It waits while that is unknown, and while this
 /// server would join a cluster that does not continue those backups. It fails if the backups need a different token.
 async fn has_backups_to_restore(config: &Config, data: &DataDir, own: &str) -> Result<bool, AppError> {
-    let (mut waiting, mut backoff) = (LogThrottle::default(), Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL));
+    let mut waiting = LogThrottle::default();
+    let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
     loop {
         keyring::configure(config);
         let found = known_backups::other_clusters(config, data, own).await;
         keyring::configure_server(config);
+
         let (why, remedy) = match found {
             Err(failure) => (failure.to_report().message_with_causes(), "fix the access to the backups"),
             Ok(OtherBackups::None) => return Ok(false),
@@ -198,6 +203,7 @@ async fn has_backups_to_restore(config: &Config, data: &DataDir, own: &str) -> R
                 (format!("{} has a cluster that is not in the backups", server.url), "restart that server too")
             }
         };
+
         let why = format!("waiting to restore this unused server: {why}");
         if waiting.should_log(&why) {
             let next = format!("{remedy}. To start without a restore, unset restore-if-new and restart this server");
@@ -212,12 +218,15 @@ async fn has_backups_to_restore(config: &Config, data: &DataDir, own: &str) -> R
 /// because all servers may be in the same position.
 async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppError> {
     let Some(password) = config.token.as_ref().map(token::password_in).transpose()? else { return Ok(()) };
+
     // Like a new server, this listener has no CA to show.
     let without_cas = data.clone().at(&data.tls());
     let port = ports::bind_remote(config).map_or(RemotePort::Closed, RemotePort::Bound);
     let listener = port.open(password, &without_cas, ServerTls::temporary)?.remote;
     let instance = listener.as_ref().map(|listener| listener.access.instance.clone()).unwrap_or_default();
-    let (mut waiting, mut backoff) = (LogThrottle::default(), Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL));
+
+    let mut waiting = LogThrottle::default();
+    let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
     loop {
         let listed = ListedServers::ask(config, &instance).await;
         // A new cluster needs all founders, and a founder that is not configured yet would make this server exit.
@@ -225,6 +234,7 @@ async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppE
         {
             break;
         }
+
         let cause = listed.failures.first().map(|error| ErrorReport::of(error).message).unwrap_or_default();
         let why = format!("waiting to join until the servers in `server` accept the configured token: {cause}");
         if waiting.should_log(&why) {
@@ -236,6 +246,7 @@ async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppE
         }
         backoff.wait().await;
     }
+
     if let Some(listener) = listener {
         listener.close().await;
     }
@@ -266,13 +277,15 @@ async fn stranger_state(context: &ServerContext, record: &ClusterRecord, url: &S
 
 /// Returns the problem that keeps this server and the servers that it is configured with from forming one cluster.
 async fn find_problem(context: &Arc<ServerContext>, record: &ClusterRecord) -> Option<ErrorReport> {
-    let (config, is_alone) = (&context.config, record.member_count() <= 1);
+    let config = &context.config;
+    let is_alone = record.member_count() <= 1;
     let states = join_all(config.servers.iter().map(|url| stranger_state(context, record, url))).await;
     let urls_in = |wanted: StrangerState| {
         let found = config.servers.iter().zip(&states).filter(|(_, state)| **state == Some(wanted));
         found.map(|(url, _)| url.to_string()).collect::<Vec<_>>().join(" and ")
     };
-    let (urls, waiting) = (urls_in(StrangerState::Separate), urls_in(StrangerState::Waiting));
+    let urls = urls_in(StrangerState::Separate);
+    let waiting = urls_in(StrangerState::Waiting);
     if !urls.is_empty() {
         return Some(ErrorReport::of(&SeparateCluster { urls, is_alone }));
     }
@@ -294,9 +307,11 @@ pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, again: watch
     while (config.cluster_init || !config.servers.is_empty()) && context.binary.datastore.is_etcd() {
         let data = context.data.clone();
         let record = blocking(move || record_file::load(&data)).await.ok().and_then(|loaded| loaded.ok()?);
+
         let mut pause = CHECK_INTERVAL;
         if let Some(record) = record.filter(ClusterRecord::was_healthy) {
-            let (found, is_alone) = (find_problem(&context, &record).await, record.member_count() <= 1);
+            let found = find_problem(&context, &record).await;
+            let is_alone = record.member_count() <= 1;
             context.separate_cluster.lock().clone_from(&found);
             if found.is_some() && !config.new_cluster && is_unused(&context.data, false).await {
                 // Of several unused founders, the first stays as it is.
@@ -312,7 +327,9 @@ pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, again: watch
                 pause = SETTLED_CHECK_INTERVAL;
             }
         }
+
         tokio::time::sleep(random::with_jitter(pause)).await;
     }
+
     std::future::pending::<()>().await;
 }

@@ -78,8 +78,9 @@ impl StartContext<'_> {
     async fn create_or_resume(&self, port: RemotePort) -> Result<ResolvedStart, AppError> {
         let Self { config, data, plan, remembered, etcd, .. } = *self;
         let is_new = plan.decision == StartDecision::NewCluster;
-        if let Some(shared) =
-            config.shared.as_ref().filter(|_| is_new || data.datastore().is_some_and(Datastore::is_shared))
+
+        if let Some(shared) = &config.shared
+            && (is_new || data.datastore().is_some_and(Datastore::is_shared))
         {
             if is_new {
                 let first = FirstStart { config, data, name: &plan.name };
@@ -90,6 +91,7 @@ impl StartContext<'_> {
             }
             shared_database::write_connection_settings(data, shared)?;
         }
+
         // A server on a shared database never counts as alone. Its record omits stopped servers, and a new server gets
         // its CAs from earlier servers.
         let shares_database = data.datastore().is_some_and(Datastore::is_shared);
@@ -97,12 +99,14 @@ impl StartContext<'_> {
         let certificates = establish_trust(config, data, is_lone).await?;
         let OpenedPort { token, remote } =
             port.open(quorate_pki::token::load(data)?, data, || ServerTls::load(data))?;
+
         // A new server on a shared database has fetched a copy of the data by now.
         let beginning = if is_new && config.shared.is_none() {
             StartMode::NewCluster { token: cluster_token().map_err(system_error("get random numbers"))? }
         } else {
             StartMode::ExistingData
         };
+
         Ok(ResolvedStart {
             etcd: etcd.clone(),
             identity: MemberStartOptions {
@@ -128,11 +132,13 @@ impl StartContext<'_> {
         if returns {
             join::fetch_current_token(data, &servers).await;
         }
+
         let given = quorate_pki::token::given_or_successor(data, config.token.as_ref())?;
         let given = given.or_else(|| quorate_pki::token::read(data).ok().flatten()).ok_or(JoinError::NoToken)?;
         let password = quorate_pki::token::parse(given.reveal())?.password.to_owned();
         let OpenedPort { token, remote } = port.open(Secret::new(password), data, ServerTls::temporary)?;
         let instance = remote.as_ref().map(|remote| remote.access.instance.clone()).unwrap_or_default();
+
         let is_listed = plan.decision == StartDecision::Found;
         let mut joiner = Joiner {
             config,
@@ -145,11 +151,13 @@ impl StartContext<'_> {
             is_founder: is_listed,
             instance: instance.clone(),
         };
+
         // A founder starts over if the cluster that it was about to join is gone.
         let joined = loop {
-            let own = match FounderService::bootstrap_url(data)?.filter(|_| is_listed) {
+            let own = match FounderService::bootstrap_url(data)? {
+                Some(begun) if is_listed => Some(begun),
                 None if is_listed => founders::wait_for_founder_url(config, &instance).await,
-                begun => begun,
+                _ => None,
             };
             if is_listed && own.is_none() && config.new_cluster {
                 served::update(data, ServedTimelines::begin_empty)?;
@@ -157,6 +165,7 @@ impl StartContext<'_> {
                 let port = remote.map_or(RemotePort::Closed, RemotePort::Open);
                 return StartContext { plan: &plan, ..*self }.create_or_resume(port).await.map(StartStep::Ready);
             }
+
             if let Some(own) = own {
                 let founders = Arc::new(FounderService::load(config, data, own, found != DataState::Absent)?);
                 if let Some(remote) = &remote {
@@ -169,13 +178,15 @@ impl StartContext<'_> {
                     Some(StartStep::RestoreFirst(backup)) => return Ok(StartStep::RestoreFirst(backup)),
                     None => {}
                 }
-            } else if let Some(remote) = remote.as_ref().filter(|_| returns) {
+            } else if returns && let Some(remote) = &remote {
                 remote.serve_founders(&Arc::new(FounderService::for_rejoining_server(config, data)));
             }
+
             if let Some(joined) = joiner.join().await? {
                 break joined;
             }
         };
+
         Ok(StartStep::Ready(ResolvedStart {
             etcd: joined.etcd,
             identity: joined.identity,
@@ -236,11 +247,13 @@ impl StartContext<'_> {
         if let Some(remote) = &remote {
             remote.set_certificate(ServerTls::load(data)?);
         }
+
         tracing::info!(
             event = "founders-agreed",
             servers = config.servers.len(),
             "this server is bootstrapping the cluster; the other servers will join it"
         );
+
         let of_cluster = cluster_token().map_err(system_error("get random numbers"))?;
         Ok(ResolvedStart {
             etcd: etcd.clone(),
@@ -277,6 +290,7 @@ pub(in crate::launcher) async fn establish_trust(
             "server/token is missing; generating a new token, which will be used to seal future snapshots"
         );
     }
+
     quorate_pki::token::check_without_ca(data, given.as_ref())?;
     let ensured = match ensure_certificates(data, config.certificate_names()).await? {
         Err(early @ PkiError::CaNotYetValid { .. }) if is_lone => {
@@ -291,6 +305,7 @@ pub(in crate::launcher) async fn establish_trust(
         ensured => ensured,
     };
     let ensured = ensured?;
+
     let fixes = ensured.expiries.iter().map(|expiry| data.set_certificate_modes(&data.certificate(expiry.name)));
     log_fixes(&fixes.collect::<Result<Vec<_>, _>>()?.concat());
     quorate_pki::token::ensure(data, given.as_ref())?;

@@ -95,11 +95,12 @@ fn is_told_to_join(config: &Config, data: &DataDir) -> bool {
 /// # Errors
 /// Fails if a start would wait for the file or reject it.
 pub(crate) fn check(config: &Config, data: &DataDir) -> Result<(), AwaitTokenError> {
-    let needed = config.token_file.clone().filter(|_| config.token.is_none() && !can_start_without_token(config, data));
-    let Some((path, why)) = needed.and_then(|path| quorate_config::read_token_file(&path).err().map(|why| (path, why)))
-    else {
+    let Some(path) = config.token_file.clone() else { return Ok(()) };
+    if config.token.is_some() || can_start_without_token(config, data) {
         return Ok(());
-    };
+    }
+
+    let Err(why) = quorate_config::read_token_file(&path) else { return Ok(()) };
     Err(if why.may_pass() {
         AwaitTokenError::NotYet { path, limit: TOKEN_FILE_TIMEOUT, why }
     } else {
@@ -136,12 +137,18 @@ pub(crate) async fn wait_for_change(config: Config) {
 /// Returns the configuration with the token from `token-file` filled in, waiting for the file if necessary. If the
 /// server has data and the file is unusable, the configuration is returned without a token.
 pub(crate) async fn wait_for_token(config: Config) -> Result<Config, AwaitTokenError> {
-    let Some(path) = config.token_file.clone().filter(|_| config.token.is_none()) else { return Ok(config) };
+    let Some(path) = config.token_file.clone() else { return Ok(config) };
+    if config.token.is_some() {
+        return Ok(config);
+    }
+
     let limit = faults::tunable("QUORATE_TEST_TOKEN_FILE_MS", TOKEN_FILE_TIMEOUT);
     let begun = clock::monotonic();
     let mut logged = None;
+
     loop {
-        let (there, given) = (path.clone(), config.clone());
+        let there = path.clone();
+        let given = config.clone();
         let can_start = move || can_start_without_token(&given, &given.data());
         let why = match blocking(move || quorate_config::read_token_file(&there)).await? {
             Ok(token) => {
@@ -159,10 +166,12 @@ pub(crate) async fn wait_for_token(config: Config) -> Result<Config, AwaitTokenE
             Err(source) if !source.may_pass() => return Err(AwaitTokenError::Unusable { path, source }),
             Err(source) => source,
         };
+
         let waited = begun.elapsed();
         if waited >= limit {
             return Err(AwaitTokenError::Missing { path, waited, why });
         }
+
         if logged.is_none_or(|at| waited >= at + LOG_INTERVAL) {
             logged = Some(waited);
             let file = path.display();
@@ -181,6 +190,7 @@ pub(crate) async fn wait_for_token(config: Config) -> Result<Config, AwaitTokenE
                 LOG_INTERVAL + SYSTEMD_EXTRA_TIMEOUT,
             );
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
