@@ -52,7 +52,8 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 /// Runs `work`, which may hang on a dead file server, on its own thread. Returns `None` if it takes longer than
 /// `limit`, and leaves that thread behind. This blocks.
 pub fn within<T: Send + 'static>(limit: Duration, work: impl FnOnce() -> T + Clone + Send + 'static) -> Option<T> {
-    let ((done, result), on_thread) = (std::sync::mpsc::channel(), work.clone());
+    let (done, result) = std::sync::mpsc::channel();
+    let on_thread = work.clone();
     match std::thread::Builder::new().spawn(move || drop(done.send(on_thread()))) {
         Ok(_) => wait_off_runtime(limit, |limit| result.recv_timeout(limit).ok()),
         Err(_) => Some(work()),
@@ -74,7 +75,8 @@ pub fn wait_off_runtime<T>(limit: Duration, mut wait: impl FnMut(Duration) -> Op
 pub async fn blocking_future<T: Send + 'static, F: Future<Output = T>>(
     work: impl FnOnce(JobControl) -> F + Send + 'static,
 ) -> Result<T, WorkerPanicked> {
-    let (job, runtime) = (JobControl::default(), Handle::current());
+    let job = JobControl::default();
+    let runtime = Handle::current();
     let _cancel = CancelOnDrop(job.clone());
     let run = move || {
         let mut result = None;

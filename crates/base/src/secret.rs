@@ -25,7 +25,8 @@ pub fn names_secret_file(name: &str) -> bool {
 /// Checks whether `value` may be a secret that was given where the option `name` expects the path of a file.
 #[must_use]
 pub fn is_secret_instead_of_file(name: &str, value: &str) -> bool {
-    let (path, upper) = (Path::new(value), value.to_ascii_uppercase());
+    let path = Path::new(value);
+    let upper = value.to_ascii_uppercase();
     let has_marker = ["AGE-SECRET-KEY-", "PRIVATE KEY-", "::SERVER:"].iter().any(|marker| upper.contains(marker));
     // Other paths must not be touched, because they may be on a share that hangs.
     if !(has_marker || names_secret_file(name)) || matches!(value.trim(), "" | "-") || path.symlink_metadata().is_ok() {

@@ -178,7 +178,11 @@ impl DataDir {
     /// Temporarily transfers the child's directories to quorate's user, so that files can be added to them. No child
     /// may be running. [`Self::prepare_etcd`] transfers them back.
     pub fn borrow_etcd_dir(&self) -> Result<(), DirError> {
-        let Some(etcd) = self.open_etcd()?.filter(|_| self.etcd_user.is_some()) else { return Ok(()) };
+        let Some(etcd) = self.open_etcd()? else { return Ok(()) };
+        if self.etcd_user.is_none() {
+            return Ok(());
+        }
+
         // If `member` is a link, its target must continue to belong to etcd's user.
         if etcd.stat(Self::MEMBER_NAME)?.is_some_and(|member| member.is_symlink()) {
             return Ok(());
@@ -205,7 +209,9 @@ impl DataDir {
     /// # Errors
     /// Fails if a start would be refused.
     pub fn check_etcd_user(&self) -> Result<(), DataDirError> {
-        let (Some(user), Ok(root)) = (&self.etcd_user, fs::metadata(&self.root)) else { return Ok(()) };
+        let Some(user) = &self.etcd_user else { return Ok(()) };
+        let Ok(root) = fs::metadata(&self.root) else { return Ok(()) };
+
         if let Ok(etcd) = fs::metadata(self.etcd())
             && ![user.uid, own_uid()].contains(&etcd.uid())
         {
@@ -264,6 +270,7 @@ impl DataDir {
             Some(etcd) => (etcd, false),
             None => (db.make_dir(Self::ETCD_NAME, PRIVATE_DIR_MODE)?, true),
         };
+
         if let Some(user) = &self.etcd_user
             && etcd.uid() == own_uid()
         {
@@ -277,6 +284,7 @@ impl DataDir {
                 fixes.push(PermissionFix::OwnerChanged(self.etcd()));
             }
         }
+
         if etcd.uid() != wanted {
             return Err(DataDirError::ForeignOwner { path: self.etcd(), owner: etcd.uid(), wanted });
         }
@@ -284,11 +292,13 @@ impl DataDir {
             etcd.set_mode(PRIVATE_DIR_MODE)?;
             fixes.push(PermissionFix::ModeTightened(self.etcd()));
         }
+
         let Some(member) = self.member_of(&etcd)? else { return Ok(fixes) };
         // etcd creates these directories, so their owner shows which user it ran as.
         for dir in [member.open_dir("wal")?, member.open_dir("snap")?, Some(member)].into_iter().flatten() {
             self.check_entries(&dir, wanted)?;
         }
+
         faults::point("datadir::owned").on("stat", &self.etcd())?;
         Ok(fixes)
     }

@@ -27,30 +27,33 @@ pub(super) fn keep_previous(
     effective: &mut ConnectionParameters,
 ) -> Vec<String> {
     let address = previous.address.reveal();
-    let (Some(mut used), Ok(written_before)) =
-        (previous.resolution.parameters.clone(), syntax::parameters(previous.kind, address))
-    else {
-        return Vec::new();
-    };
+    let Some(mut used) = previous.resolution.parameters.clone() else { return Vec::new() };
+    let Ok(written_before) = syntax::parameters(previous.kind, address) else { return Vec::new() };
     used.make_paths_absolute();
     let may_be_lower_cased = previous.resolution.is_from_0_2 && address == address.to_lowercase();
+
     let mut warnings = Vec::new();
     for name in DATA_SELECTING_PARAMETERS.into_iter().chain(CASE_SENSITIVE_PARAMETERS) {
-        let (now, before) = (written.value(name), written_before.value(name));
+        let now = written.value(name);
+        let before = written_before.value(name);
         let is_unchanged =
             now == before || (may_be_lower_cased && now.map(str::to_lowercase) == before.map(str::to_lowercase));
         let applies =
             if now.is_some() { used.value(name).is_some() } else { DATA_SELECTING_PARAMETERS.contains(&name) };
-        let (wanted, kept) = (effective.find(name), used.find(name));
+
+        let wanted = effective.find(name);
+        let kept = used.find(name);
         if !is_unchanged || !applies || effective.value(name) == used.value(name) || may_change(name, wanted, kept) {
             continue;
         }
+
         warnings.push(kept_value_warning(name, wanted, kept));
         effective.remove(name);
         if let Some(kept) = kept {
             effective.insert(kept.clone());
         }
     }
+
     warnings
 }
 

@@ -44,14 +44,18 @@ impl EtcdUrl {
         if address.contains('@') {
             return Err(EtcdUrlError::Login);
         }
+
         let address = address.strip_suffix('/').unwrap_or(address);
         if address.contains("::") && !address.contains('[') || address.parse::<Ipv6Addr>().is_ok() {
             return Err(EtcdUrlError::Brackets);
         }
-        let (host, port) = match address.rsplit_once(':').filter(|_| !address.ends_with(']')) {
-            Some((host, port)) => (host, port.parse().ok().filter(|port| *port != 0).ok_or(EtcdUrlError::Form)?),
-            None => (address, DEFAULT_PORT),
+        let (host, port) = match address.rsplit_once(':') {
+            Some((host, port)) if !address.ends_with(']') => {
+                (host, port.parse().ok().filter(|port| *port != 0).ok_or(EtcdUrlError::Form)?)
+            }
+            _ => (address, DEFAULT_PORT),
         };
+
         let is_name = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
         let in_brackets = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
         let host = in_brackets.filter(|host| host.parse::<Ipv6Addr>().is_ok()).or(is_name.then_some(host));

@@ -115,13 +115,16 @@ impl DatabaseEndpoint {
             settings: Vec::new(),
             options: DriverOptions::default(),
         };
+
         endpoint.read_hosts(parameters)?;
         endpoint.read_tls_mode(parameters)?;
+
         for parameter in parameters.iter() {
             // The protocols of both databases use this character to terminate strings.
             if parameter.value.contains('\0') {
                 return Err(parameter.error("must not contain a NUL character"));
             }
+
             let name = parameter.name.as_str();
             if COMMON_PARAMETERS.contains(&name) || IGNORED_DRIVER_OPTIONS.contains(&name) || name.starts_with("pool_")
             {
@@ -132,18 +135,26 @@ impl DatabaseEndpoint {
                 DatabaseKind::Mysql => endpoint.read_mysql_parameter(parameter)?,
             }
         }
+
         Ok(endpoint)
     }
 
     fn read_hosts(&mut self, parameters: &ConnectionParameters) -> Result<(), EndpointError> {
         let is_postgres = self.kind == DatabaseKind::Postgres;
-        if let (false, Some(socket), None) = (is_postgres, parameters.value("socket"), parameters.value("host")) {
+        if !is_postgres
+            && parameters.value("host").is_none()
+            && let Some(socket) = parameters.value("socket")
+        {
             self.places.push(DatabaseHost::Socket(socket.into()));
             self.options.hosts.push(HostOptions::default());
             return Ok(());
         }
+
         let list = |name| parameters.value(name).map_or_else(Vec::new, |list| list.split(',').collect::<Vec<_>>());
-        let (hosts, ports, addresses) = (list("host"), list("port"), list("hostaddr"));
+        let hosts = list("host");
+        let ports = list("port");
+        let addresses = list("hostaddr");
+
         let wrong = |name, why| parameters.find(name).map_or(EndpointError::new(why), |found| found.error(why));
         let count = hosts.len().max(addresses.len());
         if !hosts.is_empty() && !addresses.is_empty() && hosts.len() != addresses.len() {
@@ -152,6 +163,7 @@ impl DatabaseEndpoint {
         if count > 0 && ports.len() > 1 && ports.len() != count {
             return Err(wrong("port", "must be a single port, or list one port for each host"));
         }
+
         for index in 0..count.max(1) {
             let HostAndPort { host, port: own_port } = split_port(hosts.get(index).copied().unwrap_or_default());
             let listed_port = ports.get(index).or(ports.first()).copied().unwrap_or_default();
@@ -162,9 +174,11 @@ impl DatabaseEndpoint {
                     _ => EndpointError::new(BAD_PORT_MESSAGE),
                 })?,
             };
+
             let address = addresses.get(index).filter(|address| !address.is_empty());
             let address = address.map(|address| address.parse::<IpAddr>()).transpose();
             let address = address.map_err(|_| wrong("hostaddr", "must be an IP address"))?;
+
             let is_socket = host.starts_with('/') || (is_postgres && host.starts_with('@'));
             self.places.push(match address {
                 Some(address) if host.is_empty() || is_socket => DatabaseHost::Host(address.to_string(), port),
@@ -176,6 +190,7 @@ impl DatabaseEndpoint {
             });
             self.options.hosts.push(HostOptions { port, address, password: None });
         }
+
         Ok(())
     }
 
@@ -186,7 +201,8 @@ impl DatabaseEndpoint {
             if mode.is_some_and(|mode| mode != TlsMode::Name) {
                 return Err(system.error("is `system`, which requires sslmode=verify-full"));
             }
-            (self.encryption, self.ca_file) = (TlsMode::Name, None);
+            self.encryption = TlsMode::Name;
+            self.ca_file = None;
         }
         if self.ca_file.is_some() && matches!(self.encryption, TlsMode::Preferred | TlsMode::Required) {
             self.encryption = TlsMode::Authority;
@@ -195,8 +211,10 @@ impl DatabaseEndpoint {
     }
 
     fn read_libpq_parameter(&mut self, parameter: &ConnectionParameter) -> Result<(), EndpointError> {
-        let (options, keyword) = (&mut self.options, parameter.keyword());
+        let options = &mut self.options;
+        let keyword = parameter.keyword();
         let reject = |why| Err(parameter.error(why));
+
         match (parameter.name.as_str(), keyword.as_str()) {
             (name, _) if IGNORED_FOR_POSTGRES.contains(&name) || READ_ELSEWHERE.contains(&name) => {}
             // An empty value selects the default.
@@ -209,7 +227,10 @@ impl DatabaseEndpoint {
             ("channel_binding", "require") => options.requires_channel_binding = true,
             ("sslnegotiation", "direct") => options.tls.is_direct = true,
             ("sslsni", _) => options.tls.omits_server_name = !parse_bool_parameter(parameter)?,
-            ("sslcertmode", "disable") => (self.cert_file, self.key_file) = (None, None),
+            ("sslcertmode", "disable") => {
+                self.cert_file = None;
+                self.key_file = None;
+            }
             ("ssl_min_protocol_version", "tlsv1.3") | ("ssl_max_protocol_version", "tlsv1.2") => {
                 let version = if keyword == "tlsv1.3" { TlsVersion::V1_3 } else { TlsVersion::V1_2 };
                 if options.tls.only_version.replace(version).is_some() {

@@ -26,6 +26,7 @@ pub fn resolve_as_kine(
         Some(name) if is_lower_cased => name.to_lowercase(),
         name => name.unwrap_or(KINE_DEFAULT_DATABASE).to_owned(),
     };
+
     let mut config = SharedDatabaseConfig {
         kind,
         address: Secret::new(address.to_owned()),
@@ -35,6 +36,7 @@ pub fn resolve_as_kine(
         connections: 1,
         resolution: ResolvedSettings::default(),
     };
+
     let context = ResolveContext { environment, previous: None, has_other_user: false };
     config.resolve_with_database(&context, Some(&database)).map_err(|error| error.to_string())?;
     Ok(config.endpoint()?)

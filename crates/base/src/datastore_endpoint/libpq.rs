@@ -123,7 +123,8 @@ impl LibpqEnvironment {
     /// Sets the user, the host, the port and the database if no source has set them. `is_bare` means that the endpoint
     /// is just `postgres://`, which uses kine's defaults.
     pub(super) fn set_defaults(&self, parameters: &mut ConnectionParameters, is_bare: bool) {
-        parameters.set_default("user", self.user.as_deref().filter(|_| !is_bare).unwrap_or("postgres"));
+        let user = if is_bare { None } else { self.user.as_deref() };
+        parameters.set_default("user", user.unwrap_or("postgres"));
         if parameters.value("hostaddr").is_none() {
             let has_socket = self.has_socket_directory && !is_bare;
             parameters.set_default("host", if has_socket { SOCKET_DIRECTORY } else { "localhost" });
@@ -136,15 +137,16 @@ impl LibpqEnvironment {
     pub(super) fn add_default_tls_files(&self, parameters: &mut ConnectionParameters, endpoint: &DatabaseEndpoint) {
         let existing =
             |name: &str| self.path_in_home(".postgresql").map(|dir| dir.join(name)).filter(|path| path.is_file());
+
         let verifies = !matches!(endpoint.encryption, TlsMode::Off | TlsMode::Preferred);
+        let ca = if verifies && endpoint.ca_file.is_none() { existing("root.crt") } else { None };
+
         let sends_certificate = parameters.find("sslcertmode").is_none_or(|mode| mode.keyword() != "disable");
-        let cert = existing("postgresql.crt").filter(|_| sends_certificate && endpoint.cert_file.is_none());
+        let cert = if sends_certificate && endpoint.cert_file.is_none() { existing("postgresql.crt") } else { None };
         let needs_key = (cert.is_some() || endpoint.cert_file.is_some()) && endpoint.key_file.is_none();
-        for (name, path) in [
-            ("sslrootcert", existing("root.crt").filter(|_| verifies && endpoint.ca_file.is_none())),
-            ("sslcert", cert),
-            ("sslkey", existing("postgresql.key").filter(|_| needs_key)),
-        ] {
+        let key = if needs_key { existing("postgresql.key") } else { None };
+
+        for (name, path) in [("sslrootcert", ca), ("sslcert", cert), ("sslkey", key)] {
             if let Some(path) = path {
                 parameters.set_default(name, &path.display().to_string());
             }
@@ -163,17 +165,20 @@ impl LibpqEnvironment {
         let named = parameters.value("passfile").map(PathBuf::from);
         let Some(path) = named.clone().or_else(|| self.path_in_home(".pgpass")) else { return Ok(Vec::new()) };
         let shown = quote(&path.display().to_string());
+
         let (mode, text) = match fs::metadata(&path).and_then(|found| Ok((found.mode(), read_text(&path)?))) {
             Ok(found) => found,
             Err(_) if named.is_none() => return Ok(Vec::new()),
             Err(error) => return Err(format!("the password file {shown} cannot be read: {error}")),
         };
+
         if crate::host::exposing_bits(&path, mode) != 0 {
             return Err(format!(
                 "the password file {shown} is ignored because other users can access it; {}",
                 crate::host::how_to_restrict(&path)
             ));
         }
+
         let passwords = endpoint.places.iter().zip(&endpoint.options.hosts).map(|(place, options)| {
             let host = match place {
                 DatabaseHost::Host(host, _) => host.clone(),
@@ -228,7 +233,8 @@ fn matching_password(line: &str, wanted: [&str; 4]) -> Option<String> {
 
 /// Returns the text up to the first colon that is not escaped with a backslash, and what follows that colon.
 fn next_field(text: &str) -> (String, Option<&str>) {
-    let (mut field, mut characters) = (String::new(), text.chars());
+    let mut field = String::new();
+    let mut characters = text.chars();
     while let Some(character) = characters.next() {
         match character {
             ':' => return (field, Some(characters.as_str())),

@@ -120,7 +120,9 @@ impl ConnectionParameters {
     /// Makes the paths of the TLS files independent of the working directory of the process that opens them.
     pub(super) fn make_paths_absolute(&mut self) {
         for parameter in self.0.iter_mut().filter(|parameter| TLS_FILE_PARAMETERS.contains(&parameter.name.as_str())) {
-            if let (false, Ok(path)) = (parameter.keyword() == "system", std::path::absolute(&parameter.value)) {
+            if parameter.keyword() != "system"
+                && let Ok(path) = std::path::absolute(&parameter.value)
+            {
                 parameter.value = path.display().to_string();
             }
         }

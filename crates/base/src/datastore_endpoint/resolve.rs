@@ -35,7 +35,9 @@ impl SharedDatabaseConfig {
         database: Option<&str>,
     ) -> Result<Vec<String>, EndpointError> {
         let ResolveContext { environment, previous, has_other_user } = *circumstances;
-        let (is_postgres, is_bare) = (self.kind == DatabaseKind::Postgres, self.address.reveal().is_empty());
+        let is_postgres = self.kind == DatabaseKind::Postgres;
+        let is_bare = self.address.reveal().is_empty();
+
         let written = syntax::parameters(self.kind, self.address.reveal())?;
         let mut parameters = written.clone();
         if let Some(database) = database {
@@ -45,14 +47,17 @@ impl SharedDatabaseConfig {
         if self.ca_file.is_some() && written.find("sslmode").is_none() {
             parameters.set("sslmode", "verify-full");
         }
+
         if is_postgres {
             environment.inherit(&mut parameters)?;
             environment.set_defaults(&mut parameters, is_bare);
         }
         parameters.make_paths_absolute();
+
         let previous = previous.filter(|previous| previous.kind == self.kind);
         let mut warnings =
             previous.map_or_else(Vec::new, |previous| continuity::keep_previous(previous, &written, &mut parameters));
+
         if self.ca_file.is_some() {
             parameters.remove("sslrootcert");
         }
@@ -61,6 +66,7 @@ impl SharedDatabaseConfig {
         {
             parameters.set("sslmode", "require");
         }
+
         let mut resolution = ResolvedSettings::default();
         if is_postgres {
             let endpoint = self.build_endpoint(&parameters)?;
@@ -75,12 +81,14 @@ impl SharedDatabaseConfig {
                 parameters.set_default("password", "postgres");
             }
         }
+
         let endpoint = self.build_endpoint(&parameters)?;
         check_tls(&endpoint, &parameters)?;
         warnings.extend(self.tls_warning(&endpoint));
         if has_other_user && endpoint.may_use_tls() {
             resolution.copies = endpoint.copy_tls_files();
         }
+
         self.resolution = ResolvedSettings { parameters: Some(parameters), ..resolution };
         Ok(warnings)
     }

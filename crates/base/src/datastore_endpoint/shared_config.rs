@@ -74,7 +74,8 @@ impl SharedDatabaseConfig {
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {
         let Self { kind, address, ca_file, cert_file, key_file, connections, resolution } = self.clone();
-        let (postgres, address) = (kind == DatabaseKind::Postgres, address.reveal().to_owned());
+        let postgres = kind == DatabaseKind::Postgres;
+        let address = address.reveal().to_owned();
         let resolution = Some(resolution);
         let file = SharedFile { postgres, address, ca_file, cert_file, key_file, connections, resolution };
         serde_json::to_vec(&file).unwrap_or_default()

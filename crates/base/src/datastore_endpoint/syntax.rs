@@ -78,7 +78,8 @@ fn split_at_protocol(text: &str) -> Option<Parts<'_>> {
         let protocol = MYSQL_PROTOCOLS.into_iter().find(|known| known.eq_ignore_ascii_case(protocol))?;
         let ends_address = |(at, _): &(usize, &str)| rest[at + 1..].chars().next().is_none_or(|c| "/?".contains(c));
         let (end, _) = rest.match_indices(')').find(ends_address)?;
-        let (address, rest) = (&rest[..end], &rest[end + 1..]);
+        let address = &rest[..end];
+        let rest = &rest[end + 1..];
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
         Some(Parts {
             credentials: start.checked_sub(1).map(|end| &text[..end]),
@@ -121,6 +122,7 @@ pub(super) fn parameters(kind: DatabaseKind, text: &str) -> Result<ConnectionPar
             all.set(name, &value);
         }
     };
+
     if let Some(credentials) = parts.credentials {
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let decode: fn(&str) -> String =
@@ -129,6 +131,7 @@ pub(super) fn parameters(kind: DatabaseKind, text: &str) -> Result<ConnectionPar
         set("password", decode(password));
     }
     set("dbname", percent_decode(parts.database));
+
     match parts.location {
         Location::Url(list) | Location::Tcp(list) if !text.is_empty() || kind == DatabaseKind::Postgres => {
             let list: Vec<String> = list.split(',').filter(|host| !host.is_empty()).map(percent_decode).collect();
@@ -142,6 +145,7 @@ pub(super) fn parameters(kind: DatabaseKind, text: &str) -> Result<ConnectionPar
         Location::Unix(path) if !path.is_empty() => set("socket", path.to_owned()),
         _ => set("socket", MYSQL_SOCKET.to_owned()),
     }
+
     if kind == DatabaseKind::Postgres && parts.query.split('&').any(|pair| !pair.is_empty() && !pair.contains('=')) {
         return Err(EndpointError::new(BAD_PARAMETER_MESSAGE));
     }
@@ -153,6 +157,7 @@ pub(super) fn parameters(kind: DatabaseKind, text: &str) -> Result<ConnectionPar
         let value = if is_plus_a_space(kind, &name, value) { form_decode(value) } else { percent_decode(value) };
         all.insert(ConnectionParameter::new(&name, &value));
     }
+
     Ok(all)
 }
 
@@ -163,7 +168,9 @@ pub(super) fn parameters_as_in_0_2(kind: DatabaseKind, text: &str) -> Result<Con
     if kind == DatabaseKind::Mysql {
         return Ok(all);
     }
-    let (mut hosts, mut has_port) = (Vec::new(), false);
+
+    let mut hosts = Vec::new();
+    let mut has_port = false;
     for (name, value) in query_pairs(split_url(text).query) {
         match name {
             "host" => hosts.push(form_decode(value)),
@@ -174,11 +181,13 @@ pub(super) fn parameters_as_in_0_2(kind: DatabaseKind, text: &str) -> Result<Con
     if !hosts.is_empty() {
         all.set("host", &hosts.join(","));
     }
+
     // In that version, the URL's port did not apply to `host=`, and no port applied to a socket.
     let has_only_sockets = all.value("host").is_some_and(|hosts| hosts.split(',').all(|host| host.starts_with('/')));
     if (!hosts.is_empty() && !has_port) || (has_only_sockets && has_port) {
         all.remove("port");
     }
+
     if text.is_empty() {
         all.set("password", "postgres");
     }

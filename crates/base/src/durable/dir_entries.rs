@@ -68,7 +68,8 @@ impl DirHandle {
     /// Durably moves the entry `name` to `to_name` in the directory `to`. Fails if that name is taken. For a symbolic
     /// link, the link itself is moved.
     pub fn rename(&self, name: impl AsRef<OsStr>, to: &Self, to_name: impl AsRef<OsStr>) -> Result<(), DirError> {
-        let (name, to_name) = (name.as_ref(), to_name.as_ref());
+        let name = name.as_ref();
+        let to_name = to_name.as_ref();
         let path = self.entry_path(name);
         faults::point("durable::rename").on("rename", &path)?;
         let renamed = rustix::fs::renameat_with(self.as_file(), name, to.as_file(), to_name, RenameFlags::NOREPLACE);
@@ -89,7 +90,8 @@ impl DirHandle {
     /// Atomically and durably exchanges the entry `name` with the entry `to_name` in the directory `to`. Both must
     /// exist, on the same mount of a file system that supports `RENAME_EXCHANGE`.
     pub fn exchange(&self, name: impl AsRef<OsStr>, to: &Self, to_name: impl AsRef<OsStr>) -> Result<(), DirError> {
-        let (name, to_name) = (name.as_ref(), to_name.as_ref());
+        let name = name.as_ref();
+        let to_name = to_name.as_ref();
         let path = self.entry_path(name);
         faults::point("durable::rename").on("exchange", &path)?;
         let exchanged = rustix::fs::renameat_with(self.as_file(), name, to.as_file(), to_name, RenameFlags::EXCHANGE);
@@ -114,7 +116,10 @@ impl DirHandle {
         access: impl Into<FileAccess>,
         fill: impl FnOnce(&mut File) -> io::Result<()>,
     ) -> Result<(), WriteError> {
-        let (name, path, access) = (name.as_ref(), self.entry_path(name.as_ref()), access.into());
+        let name = name.as_ref();
+        let path = self.entry_path(name);
+        let access = access.into();
+
         faults::point("durable::create").on("write", &path)?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let make = |hidden: &OsStr| {

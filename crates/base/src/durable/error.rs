@@ -31,6 +31,7 @@ impl Diagnostic for WriteError {
         if let Some(report) = self.diagnosis() {
             return report.next.clone();
         }
+
         let advice = match self.source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 "free some space on that file system (df -h), then try again"

@@ -220,7 +220,8 @@ pub fn copy(from: &File, to: &File, progress: &mut dyn FnMut(u64)) -> io::Result
 /// share blocks.
 pub fn copy_range(from: &File, to: &File, offset: u64, length: usize) -> io::Result<usize> {
     use rustix::io::Errno;
-    let (mut read_at, mut write_at) = (offset, offset);
+    let mut read_at = offset;
+    let mut write_at = offset;
     match rustix::fs::copy_file_range(from, Some(&mut read_at), to, Some(&mut write_at), length) {
         // The files are on different file systems, or a file system does not support the call.
         Err(Errno::XDEV | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::IO) => {
@@ -241,9 +242,8 @@ pub fn copy_range(from: &File, to: &File, offset: u64, length: usize) -> io::Res
 pub fn write_back(file: &File, begin: std::ops::Range<u64>, wait_for: std::ops::Range<u64>) {
     use std::os::fd::AsRawFd as _;
     let range = |file: &File, range: std::ops::Range<u64>, flags: libc::c_uint| {
-        let (Ok(from), Ok(length)) = (i64::try_from(range.start), i64::try_from(range.end - range.start)) else {
-            return;
-        };
+        let Ok(from) = i64::try_from(range.start) else { return };
+        let Ok(length) = i64::try_from(range.end - range.start) else { return };
         // A length of 0 would mean the rest of the file.
         if length > 0 {
             #[allow(unsafe_code, reason = "no dependency wraps this call, which takes an open descriptor and numbers")]

@@ -27,6 +27,7 @@ pub(super) fn resolve_links(from: &File, target: &Path, origin: &Path) -> Result
     let open = |dir: &File, name: &OsStr, flags| {
         rustix::fs::openat(dir, name, flags | OFlags::CLOEXEC | OFlags::NOFOLLOW, Mode::empty()).map(File::from)
     };
+
     let mut at = from.try_clone().on("open", origin)?;
     let mut pending: Vec<OsString> = reversed_components(target);
     let mut links = 0;
@@ -40,15 +41,18 @@ pub(super) fn resolve_links(from: &File, target: &Path, origin: &Path) -> Result
         if !is_trusted(owner) && found.uid() != owner && part != ".." {
             return Err(DirError::LedAway { path: origin.to_path_buf(), owner });
         }
+
         if !found.is_symlink() {
             at = next;
             continue;
         }
+
         // A user's link is under that user's control even in a trusted directory, if everyone can write there, as in
         // `/tmp`.
         if let Some(owner) = [owner, found.uid()].into_iter().find(|uid| !is_trusted(*uid)) {
             return Err(DirError::LedAway { path: origin.to_path_buf(), owner });
         }
+
         links += 1;
         if links > MAX_LINKS {
             return Err(system("open", Errno::LOOP.into()));
@@ -56,6 +60,7 @@ pub(super) fn resolve_links(from: &File, target: &Path, origin: &Path) -> Result
         let target = rustix::fs::readlinkat(&at, &part, Vec::new()).map_err(|error| system("open", error.into()))?;
         pending.extend(reversed_components(&PathBuf::from(os_string(&target))));
     }
+
     let opened = open(&at, OsStr::new("."), OFlags::RDONLY | OFlags::DIRECTORY);
     match opened {
         Err(Errno::NOTDIR) => Err(DirError::Kind { path: origin.to_path_buf(), found: "file", wanted: "directory" }),

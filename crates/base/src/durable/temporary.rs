@@ -40,7 +40,8 @@ fn new_temporary_name(label: &OsStr) -> OsString {
     name.push(OsStr::from_bytes(&label[..label.len().min(MAX_LABEL_BYTES)]));
     // Without randomness, the name is predictable, which is harmless.
     let random = u32::from_le_bytes(crate::random::random_bytes::<4>().unwrap_or_default());
-    let (count, WriterIdentity { machine, boot }) = (COUNT.fetch_add(1, Ordering::Relaxed), own_writer_identity());
+    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+    let WriterIdentity { machine, boot } = own_writer_identity();
     name.push(format!("-{random:08x}-{count}-{machine}.{boot}-{}", std::process::id()));
     name
 }

@@ -187,20 +187,24 @@ impl DirHandle {
             }
             .into());
         }
+
         for name in self.names()? {
             let Some(found) = self.stat(&name)? else { continue };
             if !found.is_dir() {
                 faults::point("durable::chown").on("change the owner of", &self.path().join(&name))?;
-                let (uid, gid) = (Uid::from_raw(owner), Gid::from_raw(group));
+                let uid = Uid::from_raw(owner);
+                let gid = Gid::from_raw(group);
                 let given = rustix::fs::chownat(self.as_file(), &name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW);
                 given.map_err(io::Error::from).on("change the owner of", &self.path().join(&name))?;
                 continue;
             }
+
             let Some(dir) = self.open_dir(&name)? else { continue };
             if dir.uid() != owner {
                 dir.chown_subtree(owner, group, depth + 1)?;
             }
         }
+
         self.set_owner(Some(owner), Some(group))
     }
 

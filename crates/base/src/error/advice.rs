@@ -122,11 +122,10 @@ impl AdvisedAction {
             self.command.push_str(" --yes");
             return self.into();
         }
-        let [stop, start] = [ServiceVerb::Stop, ServiceVerb::Start].map(|verb| Self {
-            server: self.server.clone(),
-            condition: self.condition,
-            ..Self::service(verb)
-        });
+
+        let service = |verb| Self { server: self.server.clone(), condition: self.condition, ..Self::service(verb) };
+        let stop = service(ServiceVerb::Stop);
+        let start = service(ServiceVerb::Start);
         Advice::new(format!("{stop} && {self} && {start}"), [stop, self, start])
     }
 }

@@ -31,7 +31,8 @@ impl ServiceVerb {
     /// Returns the command line for `runtime`, or else for systemd. A pod has the name of its `node`.
     pub(super) fn command(self, runtime: Option<ContainerRuntime>, node: Option<&str>) -> String {
         use ContainerRuntime::{Kubernetes, Podman};
-        let (pod, engine) = (quote(node.unwrap_or("POD")), if runtime == Some(Podman) { "podman" } else { "docker" });
+        let pod = quote(node.unwrap_or("POD"));
+        let engine = if runtime == Some(Podman) { "podman" } else { "docker" };
         match (runtime, self) {
             (None, Self::Log) => "journalctl -u quorate-server -e".to_owned(),
             (None, _) => format!("systemctl {} quorate-server", self.word()),

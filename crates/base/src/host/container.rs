@@ -58,11 +58,17 @@ pub fn exposing_bits(path: &Path, mode: u32) -> u32 {
 /// Returns the advice for a secret in the file `path` that other users can read.
 #[must_use]
 pub fn how_to_restrict(path: &Path) -> String {
-    match container_runtime().filter(|_| is_on_read_only_mount(path)) {
-        Some(ContainerRuntime::Kubernetes) => "set defaultMode: 0440 on its volume".to_owned(),
-        Some(_) => "change its mode to 0440 on the host".to_owned(),
-        None => format!("restrict it: chmod 600 {}", shell::quote_path(path)),
+    if let Some(runtime) = container_runtime()
+        && is_on_read_only_mount(path)
+    {
+        return if runtime == ContainerRuntime::Kubernetes {
+            "set defaultMode: 0440 on its volume".to_owned()
+        } else {
+            "change its mode to 0440 on the host".to_owned()
+        };
     }
+
+    format!("restrict it: chmod 600 {}", shell::quote_path(path))
 }
 
 static TEMP_DIR_FALLBACK: OnceLock<PathBuf> = OnceLock::new();

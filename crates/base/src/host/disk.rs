@@ -109,9 +109,11 @@ fn refuses_writes(mounted: &MountInfo) -> bool {
 /// Decodes a path from `mountinfo`, in which spaces, tabs, newlines and backslashes are escaped as three octal digits
 /// (proc(5)).
 fn unescape_mount_path(path: &Path) -> PathBuf {
-    let (mut rest, mut bytes) = (path.as_os_str().as_bytes(), Vec::new());
+    let mut rest = path.as_os_str().as_bytes();
+    let mut bytes = Vec::new();
     while let [first, after @ ..] = rest {
-        let digits = after.get(..3).filter(|_| *first == b'\\').and_then(|digits| std::str::from_utf8(digits).ok());
+        let digits = if *first == b'\\' { after.get(..3) } else { None };
+        let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
         if let Some(byte) = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
             bytes.push(byte);
             rest = &after[3..];

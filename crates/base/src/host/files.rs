@@ -156,9 +156,9 @@ pub fn open_files(pid: i32) -> io::Result<Vec<OpenFile>> {
             continue;
         }
         let is_deleted = found.nlink() == 0;
-        let path = match target.to_str().and_then(|text| text.strip_suffix(DELETED_SUFFIX)).filter(|_| is_deleted) {
-            Some(path) => PathBuf::from(path),
-            None => target,
+        let path = match target.to_str().and_then(|text| text.strip_suffix(DELETED_SUFFIX)) {
+            Some(path) if is_deleted => PathBuf::from(path),
+            _ => target,
         };
         open.push(OpenFile { path, is_deleted, identity: FileId::from(&found) });
     }

@@ -44,6 +44,7 @@ pub fn read_pipe(path: &Path, timeout: Duration) -> io::Result<Vec<u8>> {
     // Use non-blocking I/O, so that the only wait is in poll, which has a timeout.
     let mut pipe =
         File::from(nix::fcntl::open(path, OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC, Mode::empty())?);
+
     let mut bytes = Vec::new();
     let mut buffer = [0; 16 << 10];
     loop {
@@ -54,6 +55,7 @@ pub fn read_pipe(path: &Path, timeout: Duration) -> io::Result<Vec<u8>> {
             let message = format!("the command that writes to this pipe did not finish within {} s", timeout.as_secs());
             return Err(io::Error::new(io::ErrorKind::TimedOut, message));
         }
+
         match pipe.read(&mut buffer) {
             Ok(0) if bytes.is_empty() => {
                 let message = "the pipe is empty: it was already read, or the command that writes to it failed";
@@ -64,6 +66,7 @@ pub fn read_pipe(path: &Path, timeout: Duration) -> io::Result<Vec<u8>> {
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
             Err(error) => return Err(error),
         }
+
         if bytes.len() > MAX_PIPE_BYTES {
             return Err(io::Error::other("larger than 1 MiB"));
         }

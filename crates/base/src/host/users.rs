@@ -56,6 +56,7 @@ impl FileOwner {
     /// Fails if the user or the group does not exist.
     pub fn find(text: &str) -> Result<Self, OwnerLookupError> {
         use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
+
         let (name, group) = text.split_once(':').map_or((text, None), |(name, group)| (name, Some(group)));
         let failed = |source| OwnerLookupError::System { name: text.to_owned(), source };
         let number = name.parse().ok().map(Uid::from_raw);
@@ -63,6 +64,7 @@ impl FileOwner {
             (None, Some(uid)) => User::from_uid(uid).map_err(failed)?,
             (found, _) => found,
         };
+
         let mut owner = match (user, number) {
             (Some(user), _) => {
                 let name = std::ffi::CString::new(user.name).unwrap_or_default();
@@ -72,11 +74,13 @@ impl FileOwner {
             (None, Some(uid)) => Self { uid: uid.as_raw(), gid: None, groups: Vec::new() },
             (None, None) => return Err(OwnerLookupError::User(name.to_owned())),
         };
+
         if let Some(group) = group.filter(|group| !group.is_empty()) {
             let found = Group::from_name(group).map_err(failed)?.map(|found| found.gid.as_raw());
             owner.gid =
                 Some(found.or_else(|| group.parse().ok()).ok_or_else(|| OwnerLookupError::Group(group.to_owned()))?);
         }
+
         Ok(owner)
     }
 

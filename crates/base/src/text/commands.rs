@@ -113,9 +113,11 @@ pub fn find_commands(text: &str) -> Vec<Range<usize>> {
 
 /// Returns the length of the arguments at the start of `text`. They end at punctuation or at a word of prose.
 fn arguments_length(text: &str) -> usize {
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     for (at, c) in text.char_indices() {
-        let (before, after) = (&text[..at], &text[at + c.len_utf8()..]);
+        let before = &text[..at];
+        let after = &text[at + c.len_utf8()..];
         match c {
             _ if is_escaped => is_escaped = false,
             '\'' if is_quoted => is_quoted = false,
@@ -160,7 +162,9 @@ pub enum NextStepPart {
 #[must_use]
 pub fn split_next_step(step: &str) -> Vec<NextStepPart> {
     let mut parts = Vec::new();
-    let (mut done, mut follows_command) = (0, false);
+    let mut done = 0;
+    let mut follows_command = false;
+
     let prose = |text: &str, follows_command: bool| {
         let text = text.trim_matches('`');
         if !follows_command {
@@ -169,6 +173,7 @@ pub fn split_next_step(step: &str) -> Vec<NextStepPart> {
         let text = text.trim_start_matches(|c: char| c.is_whitespace() || PUNCTUATION.contains(&c));
         capitalize(text.trim_start_matches("and "))
     };
+
     for range in find_commands(step) {
         let before = prose(&step[done..range.start], follows_command);
         let after = step[range.end..].trim_start_matches('`');
@@ -181,6 +186,7 @@ pub fn split_next_step(step: &str) -> Vec<NextStepPart> {
             [NextStepPart::Text(before), NextStepPart::Inline(command)]
         });
     }
+
     parts.push(NextStepPart::Text(prose(&step[done..], follows_command)));
     parts.retain(|part| !matches!(part, NextStepPart::Text(text) if text.is_empty()));
     parts
@@ -188,7 +194,8 @@ pub fn split_next_step(step: &str) -> Vec<NextStepPart> {
 
 /// Returns the text to show above a command. If the command was in parentheses, the opening parenthesis is removed too.
 fn introduction(before: &str, is_in_parentheses: bool) -> String {
-    match before.trim_end().rsplit_once('(').filter(|_| is_in_parentheses) {
+    let split = if is_in_parentheses { before.trim_end().rsplit_once('(') } else { None };
+    match split {
         Some((outside, "")) => format!("{}:", outside.trim_end()),
         Some((outside, inside)) => format!("{}. {}", outside.trim_end(), capitalize(inside)),
         None => before.trim_end().to_owned(),

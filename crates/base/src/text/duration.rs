@@ -71,7 +71,8 @@ pub fn parse_go(text: &str) -> Option<Duration> {
     const UNITS: [(&str, f64); 7] =
         [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
     let is_number = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut total) = (text, Duration::ZERO);
+    let mut rest = text;
+    let mut total = Duration::ZERO;
     while !rest.is_empty() {
         let (number, after) = rest.split_at(rest.find(|c| !is_number(c))?);
         let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
@@ -85,7 +86,9 @@ pub fn parse_go(text: &str) -> Option<Duration> {
 /// Formats seconds as Go does, such as `12h0m0s`, `5m0s` or `30s` (<https://pkg.go.dev/time#Duration.String>).
 #[must_use]
 pub fn format_go(seconds: u64) -> String {
-    let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
+    let seconds = seconds % 60;
     let mut text = String::new();
     if hours > 0 {
         let _ = write!(text, "{hours}h");

@@ -20,7 +20,8 @@ pub fn json_line<'a>(fields: impl IntoIterator<Item = (&'a str, Value)>) -> Stri
 #[must_use]
 pub fn percent_decode(text: &str) -> String {
     let bytes = text.as_bytes();
-    let (mut all, mut at) = (Vec::with_capacity(bytes.len()), 0);
+    let mut all = Vec::with_capacity(bytes.len());
+    let mut at = 0;
     while let Some(byte) = bytes.get(at) {
         let code = (*byte == b'%').then(|| bytes.get(at + 1..at + 3)).flatten();
         if let Some(code) = code.and_then(|code| hex::decode(code).ok()) {
@@ -145,9 +146,9 @@ pub fn plural<N: std::fmt::Display + PartialEq + From<u8> + Copy>(count: N, noun
 pub fn capitalize(text: &str) -> String {
     let first = text.split(' ').next().unwrap_or_default();
     let is_word = first.chars().all(|c| c.is_ascii_lowercase() || c == '\'') && first != "etcd" && first != "quorate";
-    match text.chars().next().filter(|_| is_word) {
-        Some(letter) => letter.to_uppercase().chain(text.chars().skip(1)).collect(),
-        None => text.to_owned(),
+    match text.chars().next() {
+        Some(letter) if is_word => letter.to_uppercase().chain(text.chars().skip(1)).collect(),
+        _ => text.to_owned(),
     }
 }
 
