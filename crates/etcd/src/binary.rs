@@ -206,7 +206,11 @@ pub fn datastore(config: &Config, data: &DataDir) -> Datastore {
 #[must_use]
 pub fn wanted_version(config: &Config, data: &DataDir) -> Option<EtcdVersion> {
     let is_starting_over = config.new_cluster && !has_data(data);
-    config.etcd.version.or_else(|| recorded_version(data).filter(|_| !is_starting_over))
+    if is_starting_over {
+        return config.etcd.version;
+    }
+
+    config.etcd.version.or_else(|| recorded_version(data))
 }
 
 /// Returns the [`data_version`] for the cluster record on disk. Other checks report an unreadable record.
@@ -281,6 +285,7 @@ fn search_for_program(
     if let Some(unpacked) = unpacked {
         return Ok(EtcdProgram { path: unpacked.path, source: BinarySource::Embedded, _memory: unpacked.memory });
     }
+
     let own_dir = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_path_buf));
     let path = environment::var_os("PATH").unwrap_or_default();
     let places = configured_dir
@@ -306,7 +311,9 @@ fn is_executable(path: &Path) -> bool {
 pub async fn version_of(program: &EtcdProgram, user: Option<&SystemUser>) -> Result<EtcdVersion, BinaryError> {
     let path = program.path.as_path();
     let output = run_and_capture(program, &["--version".to_owned()], user).await?;
-    if let (Some(user), false) = (user, output.status.success()) {
+    if let Some(user) = user
+        && !output.status.success()
+    {
         return Err(not_runnable(path, user, io::Error::other(output.status.to_string())));
     }
     let banner = String::from_utf8_lossy(&output.stdout);
@@ -335,10 +342,12 @@ pub async fn check_arguments(
     if args.is_empty() {
         return Ok(());
     }
+
     let flag = |arg: &EtcdArg| present_setting(arg, version).flag();
     if refused_arguments(program, args.iter().map(flag).collect(), user).await?.is_none() {
         return Ok(());
     }
+
     let mut refused = Vec::new();
     // etcd stops at the first invalid flag, so try each flag separately to report all of them.
     let mut known = None;
@@ -364,6 +373,7 @@ pub async fn check_arguments(
         }
         refused.push(quorate_base::text::escape_control(&line));
     }
+
     Err(BinaryError::Arguments { version, refused })
 }
 
@@ -426,12 +436,15 @@ async fn run_and_capture(
     if let Some(user) = user {
         become_user(&mut command, user);
     }
+
     let failed = |source| match user {
         Some(user) => not_runnable(path, user, source),
         None => BinaryError::Run { path: path.to_path_buf(), source },
     };
     let (mut child, _registered) = spawn_registered(command).map_err(failed)?;
-    let (out, err) = (child.stdout.take(), child.stderr.take());
+
+    let out = child.stdout.take();
+    let err = child.stderr.take();
     let exchange = async {
         let (stdout, stderr) = tokio::join!(read_bounded(out), read_bounded(err));
         Ok(Output { status: child.wait().await?, stdout: stdout?, stderr: stderr? })
@@ -439,6 +452,7 @@ async fn run_and_capture(
     if let Ok(done) = tokio::time::timeout(VERSION_TIMEOUT, exchange).await {
         return done.map_err(failed);
     }
+
     if let Some(pid) = child.id() {
         kill_group(pid);
     }
@@ -505,8 +519,11 @@ impl InstalledEtcd {
     /// Returns the embedded version that this etcd can be upgraded to by setting `etcd-version`.
     #[must_use]
     pub fn available_upgrade(&self) -> Option<EtcdVersion> {
-        let is_embedded = self.program.source == BinarySource::Embedded;
-        etcd_choice::available_upgrade(&embedded::versions(), self.version).filter(|_| is_embedded)
+        if self.program.source != BinarySource::Embedded {
+            return None;
+        }
+
+        etcd_choice::available_upgrade(&embedded::versions(), self.version)
     }
 }
 
@@ -616,7 +633,7 @@ async fn find_and_check(
     let program = find_program_version(config, data, datastore, embedded_version)?;
     let checked = program.pin()?;
     // Never run an external program with more privileges than `etcd-user` has, not even to check it.
-    let runner = config.etcd.user.as_ref().filter(|_| program.source != BinarySource::Embedded);
+    let runner = if program.source == BinarySource::Embedded { None } else { config.etcd.user.as_ref() };
     let version = binary::version_of(&program, runner).await?;
     binary::check_arguments(&program, version, &config.etcd.args, runner).await?;
     Ok(InstalledEtcd { version, checked, program: Arc::new(program), datastore })

@@ -109,7 +109,10 @@ impl ChangeReader {
     }
 
     fn switch_to(&mut self, mode: DeliveryMode) {
-        (self.mode, self.watch, self.backlog, self.partial) = (mode, None, None, Vec::new());
+        self.mode = mode;
+        self.watch = None;
+        self.backlog = None;
+        self.partial = Vec::new();
     }
 
     /// Waits for the next response, and returns the revisions that it completes. There may be none.
@@ -120,6 +123,7 @@ impl ChangeReader {
         };
         let received = watch.message().await;
         self.watch = Some(watch);
+
         let response = match received {
             Err(error) if self.mode == DeliveryMode::Limited && is_too_large(&error) => {
                 self.switch_to(DeliveryMode::Fragments);
@@ -128,9 +132,11 @@ impl ChangeReader {
             received => received?.filter(|response| !response.canceled()),
         };
         let Some(response) = response else { return Ok(None) };
+
         if self.mode == DeliveryMode::Fragments {
             return Ok(Some(self.assemble(&response)));
         }
+
         if let Some(last) = response.events().last() {
             self.next = revision_of(last) + 1;
             if self.mode == DeliveryMode::Unlimited {
@@ -185,7 +191,8 @@ impl<'a> WatchedRevision<'a> {
     pub fn changes(&self) -> impl Iterator<Item = KeyChange<'a>> + use<'a> {
         let main = self.revision;
         self.events.iter().zip(0..).filter_map(move |(event, sub)| {
-            let (pair, is_tombstone) = (event.kv()?, event.event_type() == EventType::Delete);
+            let pair = event.kv()?;
+            let is_tombstone = event.event_type() == EventType::Delete;
             Some(KeyChange {
                 record: KeyRecord { revision: Revision { main, sub }, is_tombstone, key: pair.key() },
                 create_revision: pair.create_revision(),
@@ -223,7 +230,8 @@ impl EtcdClient {
     /// Returns the oldest revision that can be read, which is 1 before the first compaction. etcd has no request for
     /// it, so this takes a binary search.
     pub async fn oldest_revision(&mut self) -> Result<i64, ClientError> {
-        let (mut compacted, mut readable) = (0, self.revision().await?);
+        let mut compacted = 0;
+        let mut readable = self.revision().await?;
         // A restore can bump the revision by billions, so approach the oldest revision from the current revision.
         let mut stride: i64 = 1;
         while readable - compacted > 1 {

@@ -270,6 +270,7 @@ impl EtcdClient {
         if status.is_learner() {
             return Err(HealthError::Learner);
         }
+
         let our_id = status.header().map_or(0, etcd_client::ResponseHeader::member_id);
         let list = with_request_timeout(self.client.member_list()).await.map_err(unreachable)?;
         let members = list.members();
@@ -282,11 +283,13 @@ impl EtcdClient {
                 found: found.join(" "),
             });
         };
+
         let member_list: Vec<ListedMember> = members.iter().map(to_listed_member).collect();
         let wanted = free_peer_url(&member_list, our_id, &expected.peer_url);
         if !us.peer_urls().contains(&wanted) {
             return Err(HealthError::OtherAddress { member: our_id, found: us.peer_urls().join(","), wanted });
         }
+
         let read = with_request_timeout(self.client.get(PROBE_KEY, None)).await.map_err(unreachable)?;
         let downgrade = status.downgrade_info().filter(|info| info.enabled());
         Ok(MemberHealth {

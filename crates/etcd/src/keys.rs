@@ -71,7 +71,8 @@ impl EtcdClient {
     /// `before` must have changed the prefix too, because that is how the end of the replay is recognized.
     pub async fn own_changes_before(&mut self, prefix: &str, before: i64) -> Result<Vec<i64>, ClientError> {
         let replay = async {
-            let (mut start, mut revisions) = (1, Vec::new());
+            let mut start = 1;
+            let mut revisions = Vec::new();
             while start < before {
                 let options = WatchOptions::new().with_prefix().with_start_revision(start);
                 let mut watch = self.client.watch(prefix, Some(options)).await?;

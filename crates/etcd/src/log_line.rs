@@ -67,7 +67,11 @@ fn refused_client(line: &LogLine) -> Option<String> {
     let is_refused = matches!(line.message.as_str(), "rejected connection on client endpoint" | "rejected connection");
     let error = text("error").filter(|error| is_refused && error.contains("certificate has expired"))?;
     // `current time … is before …` means that the certificate is not valid yet.
-    let address = text("remote-addr").filter(|_| !error.contains("is before"))?;
+    if error.contains("is before") {
+        return None;
+    }
+
+    let address = text("remote-addr")?;
     let host = address.parse::<SocketAddr>().map_or_else(|_| address.to_owned(), |address| address.ip().to_string());
     Some(quorate_base::text::escape_control(&host))
 }
@@ -171,7 +175,11 @@ fn refusal(line: &str) -> Option<ErrorReport> {
     }
     let fields: Map<String, Value> = serde_json::from_str(line).ok()?;
     let is_fatal = fields.get("level").is_some_and(|level| level == "fatal");
-    let report = fields.get(ErrorReport::FIELD).filter(|_| is_fatal)?.as_str()?;
+    if !is_fatal {
+        return None;
+    }
+
+    let report = fields.get(ErrorReport::FIELD)?.as_str()?;
     let report: ErrorReport = serde_json::from_str(report).ok()?;
     // The child does not have the launcher's flags, so add them to any suggested command.
     Some(ErrorReport { next: report.next.as_deref().map(with_given_flags), ..report })

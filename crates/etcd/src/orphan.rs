@@ -64,6 +64,7 @@ pub async fn clear(data: &DataDir, grace: Duration) -> Result<(), OrphanError> {
             (None, Some(error))
         }
     };
+
     if let Some(recorded) = recorded {
         // Open the process before checking it, so that the process that is signaled is the one that was checked.
         let handle = ProcessHandle::open(recorded.pid).ok();
@@ -87,6 +88,7 @@ pub async fn clear(data: &DataDir, grace: Duration) -> Result<(), OrphanError> {
             _ => {}
         }
     }
+
     match (wait_for_lock_release(data).await, unread) {
         (Err(OrphanError::InUse { path, holder }), Some(source)) => {
             Err(OrphanError::Unknown { path, holder, record: data.child_record().display().to_string(), source })

@@ -126,16 +126,21 @@ fn find_section(elf: &File) -> io::Result<Option<(u64, u64)>> {
     if header[..6] != *b"\x7fELF\x02\x01" {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "not a 64-bit little-endian ELF file"));
     }
-    let (table, entry_size) = (u64_at(&header, 0x28), u16_at(&header, 0x3a));
-    let (count, names) = (u16_at(&header, 0x3c), u16_at(&header, 0x3e));
+
+    let table = u64_at(&header, 0x28);
+    let entry_size = u16_at(&header, 0x3a);
+    let count = u16_at(&header, 0x3c);
+    let names = u16_at(&header, 0x3e);
     if count == 0 || names >= count || count > MAX_SECTIONS || entry_size != SECTION_HEADER_SIZE {
         return Ok(None);
     }
+
     let mut headers = vec![0; usize::from(count) * usize::from(entry_size)];
     elf.read_exact_at(&mut headers, table)?;
     let headers: Vec<&[u8]> = headers.chunks_exact(usize::from(entry_size)).collect();
     let place = |header: &[u8]| (u64_at(header, 0x18), u64_at(header, 0x20));
     let (names_start, names_size) = place(headers[usize::from(names)]);
+
     for header in headers {
         let name_at = u64::from(u32_at(header, 0));
         if name_at + SECTION_NAME.len() as u64 >= names_size {
@@ -147,6 +152,7 @@ fn find_section(elf: &File) -> io::Result<Option<(u64, u64)>> {
             return Ok(Some(place(header)));
         }
     }
+
     Ok(None)
 }
 

@@ -84,6 +84,7 @@ pub(crate) fn get_with_headers<'a>(
         let split = authority.and_then(|authority| authority.rsplit_once(':'));
         let parsed = split.and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse::<u16>().ok()?)));
         let Some((host, port)) = parsed else { return Err(ProbeError::Url { url: url.to_owned() }) };
+
         let late = || io::Error::from(io::ErrorKind::TimedOut);
         let TlsIdentity { chain, key } = TlsIdentity::load(data, PEER_LEAF)?;
         let own = chain.first().cloned();
@@ -93,18 +94,22 @@ pub(crate) fn get_with_headers<'a>(
             .with_root_certificates(etcd_roots(data, PEER_CA)?)
             .with_client_auth_cert(chain, key)
             .map_err(|error| invalid(PEER_LEAF, error))?;
+
         let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect((host, port))).await;
         let connected = connected.unwrap_or_else(|_| Err(late()));
         let stream = connected.map_err(|source| ProbeError::Connect { url: url.to_owned(), source })?;
+
         let address = stream.local_addr().map(|address| address.ip().to_canonical());
         // If the source address is not in the certificate, etcd closes the connection without giving a reason, so check
         // for that locally.
         let rejected = async || {
-            let (Some(own), Ok(address)) = (&own, address) else { return None };
+            let own = own.as_ref()?;
+            let address = address.ok()?;
             let why = address_rejected_message("this server", address);
             (!certificate_covers_address(own, address).await)
                 .then(|| ProbeError::AddressRejected { url: url.to_owned(), why })
         };
+
         let name = ServerName::try_from(host.to_owned()).map_err(|_| ProbeError::Url { url: url.to_owned() })?;
         let handshake =
             tokio::time::timeout(PROBE_TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, stream)).await;
@@ -113,11 +118,13 @@ pub(crate) fn get_with_headers<'a>(
             Ok(stream) => stream,
             Err(source) => return Err(rejected().await.unwrap_or(ProbeError::Tls { url: url.to_owned(), source })),
         };
+
         let answer = async {
             let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
             // Dropping the set stops the connection task when the request ends.
             let mut driver = tokio::task::JoinSet::new();
             driver.spawn(async move { drop(connection.await) });
+
             let request = Request::get(path).header(hyper::header::HOST, format!("{host}:{port}"));
             let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
             let answer = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap_or_default()).await?;
@@ -126,6 +133,7 @@ pub(crate) fn get_with_headers<'a>(
             let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
             Ok::<_, hyper::Error>((status, String::from_utf8_lossy(&body).into_owned()))
         };
+
         let failed = |why: String| ProbeError::Answer { url: url.to_owned(), why };
         let answered =
             tokio::time::timeout(PROBE_TIMEOUT, answer).await.map_err(|_| failed("the request timed out".into()))?;
@@ -217,6 +225,7 @@ pub async fn answer(data: DataDir, listener: TcpListener, nonce: String) -> Resu
         .with_single_cert(chain, key)
         .map_err(|error| invalid(PEER_LEAF, error))?;
     let acceptor = TlsAcceptor::from(Arc::new(config));
+
     let mut probes = tokio::task::JoinSet::new();
     loop {
         while probes.try_join_next().is_some() {}
@@ -224,9 +233,11 @@ pub async fn answer(data: DataDir, listener: TcpListener, nonce: String) -> Resu
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
+
         // Limit concurrent connections, because members that already have this address also keep connecting to it.
         if probes.len() < 64 {
-            let (acceptor, nonce) = (acceptor.clone(), nonce.clone());
+            let acceptor = acceptor.clone();
+            let nonce = nonce.clone();
             probes
                 .spawn(async move { tokio::time::timeout(PROBE_TIMEOUT, handle_probe(acceptor, stream, nonce)).await });
         }

@@ -22,9 +22,11 @@ impl RaftLogParser {
         if !MARKERS.iter().any(|marker| line.contains(marker)) {
             return None;
         }
+
         let fields: Map<String, Value> = serde_json::from_str(line).ok()?;
         let text = |name: &str| fields.get(name)?.as_str();
         let words: Vec<&str> = text("msg")?.split(' ').collect();
+
         match words[..] {
             ["raft.node:", own, "elected", "leader", id, "at", "term", term]
             | ["raft.node:", own, "changed", "leader", "from", _, "to", id, "at", "term", term] => {

@@ -133,6 +133,7 @@ async fn find_refused(
             if outcome == Outcome::Refused(reason.clone()) {
                 continue;
             }
+
             refused.push(describe_refused_arguments(&[left_out], &reason));
             *args = others;
             match outcome {
@@ -141,6 +142,7 @@ async fn find_refused(
             }
             continue 'reasons;
         }
+
         // No single setting is to blame, so report the remaining settings together.
         refused.push(describe_refused_arguments(args, &reason));
         return Ok(());
@@ -168,7 +170,7 @@ struct Rehearsal<'a> {
 impl<'a> Rehearsal<'a> {
     fn new(config: &'a Config, data: &'a DataDir, etcd: &'a InstalledEtcd) -> Result<Self, RehearsalError> {
         // The embedded etcd may exist only in this process's memory, which other users cannot read.
-        let user = config.etcd.user.as_ref().filter(|_| etcd.program.source != BinarySource::Embedded);
+        let user = if etcd.program.source == BinarySource::Embedded { None } else { config.etcd.user.as_ref() };
         let places = [data.db(), std::env::temp_dir()].into_iter();
         let mut places = places.filter(|dir| host::free_bytes(dir).is_some_and(|free| free >= MIN_FREE_BYTES));
         let place = places
@@ -181,15 +183,18 @@ impl<'a> Rehearsal<'a> {
     async fn run(&self, args: &[EtcdArg]) -> Result<Outcome, RehearsalError> {
         let mut config = self.config.clone();
         config.etcd.args = args.to_vec();
+
         let dir = durable::create_pending_dir(&self.place.join(TEMP_DIR_NAME)).map_err(DataDirError::from)?;
         let own = DataDir::new(dir.path()).with_etcd_user(self.user.cloned());
         own.prepare_for_lock()?;
         own.prepare()?;
         own.prepare_etcd()?;
+
         let settings = rehearsal_settings(&config, self.data, self.etcd.version, &own.etcd(), self.ports.ports);
         let mut command = build_command(&self.etcd.program, &settings, self.user);
         die_with_us(&mut command);
         let (mut child, _registered) = spawn_registered(command)?;
+
         let mut lines = child.stderr.take().map(|output| BufReader::new(output.take(MAX_OUTPUT_BYTES)).lines());
         let watched = async {
             let mut reason = None;
@@ -206,6 +211,7 @@ impl<'a> Rehearsal<'a> {
             Ok::<_, io::Error>(Outcome::Refused(reason.unwrap_or_else(|| status.to_string())))
         };
         let outcome = tokio::time::timeout(START_TIMEOUT, watched).await;
+
         // There is no need for a graceful stop, because the data is discarded. `id` returns `None` if the process has
         // already been reaped.
         if let Some(pid) = child.id() {

@@ -266,6 +266,7 @@ pub fn settings(config: &Config, data: &DataDir, identity: &MemberStartOptions, 
     if !config.client_urls.is_empty() {
         client_urls = format!("{client_urls},{}", client_socket::LISTEN_URL);
     }
+
     let mut all = vec![
         EtcdFlag::new("name", &identity.name),
         EtcdFlag::new("data-dir", data.etcd().to_string_lossy()),
@@ -276,6 +277,7 @@ pub fn settings(config: &Config, data: &DataDir, identity: &MemberStartOptions, 
         EtcdFlag::new("listen-metrics-urls", urls("http", &addresses.metrics)),
         EtcdFlag::new("initial-cluster", format!("{}={peer_url}", identity.name)),
     ];
+
     match &identity.beginning {
         StartMode::Found { token } => {
             all.push(EtcdFlag::new("initial-cluster-state", "new"));
@@ -292,10 +294,12 @@ pub fn settings(config: &Config, data: &DataDir, identity: &MemberStartOptions, 
         }
         StartMode::ExistingData => all.push(EtcdFlag::new("initial-cluster-state", "existing")),
     }
+
     all.extend(tls_flags(data));
     if identity.is_gated {
         all.push(EtcdFlag::new("client-crl-file", data.client_gate().to_string_lossy()));
     }
+
     all.extend(raft_timing_flags(config, identity.is_alone));
     all.push(EtcdFlag::new("quota-backend-bytes", config.etcd.quota_backend_bytes.to_string()));
     all.push(EtcdFlag::new("auto-compaction-mode", "periodic"));
@@ -303,14 +307,17 @@ pub fn settings(config: &Config, data: &DataDir, identity: &MemberStartOptions, 
     all.push(EtcdFlag::new("log-outputs", "stderr"));
     // At the level `debug`, etcd logs every request with its values, password hashes and login tokens.
     all.push(EtcdFlag::new("log-level", "info"));
+
     let is_wanted = |row: &&VersionedFlag| identity.is_compared || row.purpose != CHECK_AT_START;
     for row in VERSIONED_FLAGS.iter().filter(|row| row.from <= version && version < row.until).filter(is_wanted) {
         set_flag(&mut all, row.key, row.value);
     }
+
     for arg in &config.etcd.args {
         let EtcdFlag { key, value } = present_setting(arg, version);
         set_flag(&mut all, &key, &value);
     }
+
     all
 }
 
@@ -334,12 +341,15 @@ pub fn rehearsal_settings(
         // Include the flag for the corruption check, because it may conflict with `etcd-arg`.
         is_compared: true,
     };
+
     let mut all = settings(config, data, &identity, version);
     isolate_on_loopback(&mut all, dir, ports);
+
     // A server that has not started since its upgrade has not written the files for etcd yet.
     for (flag, name) in [("trusted-ca-file", SERVER_CA), ("peer-trusted-ca-file", PEER_CA)] {
         set_flag(&mut all, flag, &data.certificate(name).certificate.to_string_lossy());
     }
+
     if File::open(data.certificate("server-client").key).is_err() {
         let is_for_tls = |key: &str| {
             let key = key.strip_prefix("peer-").unwrap_or(key);
@@ -350,6 +360,7 @@ pub fn rehearsal_settings(
             .filter(|setting| setting.key.contains("url") || setting.key == "initial-cluster")
             .for_each(|setting| setting.value = setting.value.replace("https://", "http://"));
     }
+
     all
 }
 

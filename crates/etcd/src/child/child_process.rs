@@ -52,6 +52,7 @@ impl SpawnChild for ProcessSpawner {
                 command
             }
         };
+
         child_environment(&mut command);
         if let Some(user) = &launch.user {
             become_user(&mut command, user);
@@ -67,6 +68,7 @@ impl SpawnChild for ProcessSpawner {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
+
         let mut child = ProcessSpawner::spawn(self, command).await.map_err(cannot_run)?;
         let pid = i32::try_from(child.id()).unwrap_or_default();
         let handle = match ProcessHandle::open(pid) {
@@ -78,9 +80,11 @@ impl SpawnChild for ProcessSpawner {
                 return Err(format!("cannot monitor the process: {error}"));
             }
         };
+
         if let Some(identity) = host::identify_process(pid) {
             log_record_failure(record(&launch.data, &identity));
         }
+
         let mut pumps = JoinSet::new();
         let pipes = [child.stdout.take().map(Into::into), child.stderr.take().map(Into::into)];
         for fd in pipes.into_iter().flatten() {
@@ -89,6 +93,7 @@ impl SpawnChild for ProcessSpawner {
                 Err(error) => tracing::warn!(%error, "cannot read etcd's output"),
             }
         }
+
         let memory_kills = OomKillCounter::of(pid);
         Ok(ChildProcess {
             child,

@@ -156,7 +156,9 @@ impl OutputTail {
             lines.last_word = Some((self.format.reason)(line));
         }
         lines.refusal = lines.refusal.take().or_else(|| (self.format.refusal)(line));
-        if let Some(event) = lines.raft.parse(line).filter(|_| lines.observations.len() < MAX_OBSERVATIONS) {
+        if let Some(event) = lines.raft.parse(line)
+            && lines.observations.len() < MAX_OBSERVATIONS
+        {
             lines.observations.push(Observation::at(clock::unix_millis(clock::now()), event));
         }
         if lines.last.len() == MAX_TAIL_LINES {
@@ -297,6 +299,7 @@ pub async fn forward_output(mut from: pipe::Receiver, tail: OutputTail) {
     let mut buffer = vec![0; 8 << 10];
     let mut line: Vec<u8> = Vec::new();
     let mut is_cut = false;
+
     loop {
         let count = match tokio::time::timeout(Duration::from_secs(1), from.read(&mut buffer)).await {
             Err(_) => {
@@ -314,6 +317,7 @@ pub async fn forward_output(mut from: pipe::Receiver, tail: OutputTail) {
         if count == 0 {
             break;
         }
+
         for piece in buffer[..count].split_inclusive(|byte| *byte == b'\n') {
             let (text, is_end) = match piece.split_last() {
                 Some((b'\n', text)) => (text, true),
@@ -329,6 +333,7 @@ pub async fn forward_output(mut from: pipe::Receiver, tail: OutputTail) {
             }
         }
     }
+
     if !line.is_empty() {
         emit_line(&line, is_cut, &tail, &mut limiter, &mut repeats);
     }
@@ -344,7 +349,9 @@ fn emit_line(line: &[u8], is_cut: bool, tail: &OutputTail, limiter: &mut LineRat
     if line.trim().is_empty() {
         return;
     }
+
     tail.push(&line);
+
     let now = clock::monotonic();
     let (admitted, dropped) = limiter.allow(now);
     report_dropped(dropped.unwrap_or(0));

@@ -141,6 +141,7 @@ pub fn save_if_changed(input: &RecordInput, facts: &MemberHealth) -> Result<Reco
     if let Err(wrong) = compare_cluster_id(&input.data, before.as_ref(), &facts.cluster_id) {
         return Ok(RecordOutcome::WrongCluster(wrong));
     }
+
     let mut now = ClusterRecord {
         cluster_id: facts.cluster_id.clone(),
         epoch: before.as_ref().map_or(input.epoch, |before| before.epoch.max(input.epoch)),
@@ -157,6 +158,7 @@ pub fn save_if_changed(input: &RecordInput, facts: &MemberHealth) -> Result<Reco
         removal: None,
         ..before.clone().unwrap_or_default()
     };
+
     let listed = facts.member_list.iter().map(|listed| ServerRecord {
         node: input.nodes.get(&listed.id).and_then(|node| renamed(listed, node)),
         name: listed.name.clone(),
@@ -174,6 +176,7 @@ pub fn save_if_changed(input: &RecordInput, facts: &MemberHealth) -> Result<Reco
         let same = before.as_ref().filter(|before| before.cluster_id == now.cluster_id);
         now.most_members = same.and_then(|before| before.most_members).max(Some(facts.member_list.len()));
     }
+
     if before.as_ref() == Some(&now) {
         return Ok(RecordOutcome::Unchanged);
     }
@@ -261,7 +264,8 @@ pub fn compare_cluster_id(data: &DataDir, recorded: Option<&ClusterRecord>, foun
     let is_shared = data.datastore().is_some_and(Datastore::is_shared);
     match recorded.filter(|recorded| recorded.was_healthy() && recorded.cluster_id != found && !is_shared) {
         Some(recorded) => {
-            let (recorded, found) = (recorded.cluster_id.clone(), found.to_owned());
+            let recorded = recorded.cluster_id.clone();
+            let found = found.to_owned();
             Err(WrongCluster { recorded, found, path: data.cluster() })
         }
         None => Ok(()),

@@ -29,7 +29,11 @@ fn record_key(member: u64) -> String {
 
 /// Parses a removal record. Returns `None` if another client has written something else to the key.
 fn parse(value: &[u8]) -> Option<MemberRemoval> {
-    serde_json::from_slice(value).ok().filter(|_| value.len() <= MAX_VALUE_BYTES)
+    if value.len() > MAX_VALUE_BYTES {
+        return None;
+    }
+
+    serde_json::from_slice(value).ok()
 }
 
 /// Writes the removal record for `member`, replacing any earlier record.

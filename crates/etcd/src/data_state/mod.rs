@@ -80,7 +80,8 @@ diagnostic! { DataUnreadable [Held] {
 
 /// Returns the check that the supervisor runs before it restarts etcd. The check fails if the data has disappeared.
 pub fn restart_check(data: &DataDir, invocation: &CliInvocation) -> RestartCheck {
-    let (data, invocation) = (data.clone(), invocation.clone());
+    let data = data.clone();
+    let invocation = invocation.clone();
     RestartCheck(Arc::new(move || match data_state(&data)? {
         DataState::Present => Ok(()),
         DataState::Absent | DataState::MissingWal | DataState::NeverInitialized => {
@@ -129,7 +130,9 @@ pub fn member_count(data: &DataDir) -> usize {
             Ok(CONTINUE)
         }
     }
-    let (Ok(Some(file)), mut members) = (data.bolt(), KeyCounter(0)) else { return 0 };
+
+    let Ok(Some(file)) = data.bolt() else { return 0 };
+    let mut members = KeyCounter(0);
     let walked = BoltDatabase::open_newest(&file).and_then(|database| database.walk_bucket(b"members", &mut members));
     walked.map_or(0, |()| members.0)
 }

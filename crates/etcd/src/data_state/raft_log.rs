@@ -130,6 +130,7 @@ fn read_writes(member: &DirHandle, known: LogPosition) -> Result<Option<ClientWr
 /// Fails if the WAL cannot be read, or is damaged.
 pub fn has_v2_data(data: &DataDir) -> Result<bool, DirError> {
     let Some(member) = data.open_member()? else { return Ok(false) };
+
     let mut since = 0;
     if let Some(snap) = member.open_dir("snap")? {
         let mut names = snap.names()?;
@@ -146,6 +147,7 @@ pub fn has_v2_data(data: &DataDir) -> Result<bool, DirError> {
             since = snapshot.index;
         }
     }
+
     let Some((log, segments)) = list_segments(&member)? else { return Ok(false) };
     for (name, next) in segments.iter().zip(segments.iter().skip(1).map(Some).chain([None])) {
         if next.and_then(|next| first_index(&next.to_string_lossy())).is_some_and(|first| first <= since) {
@@ -159,6 +161,7 @@ pub fn has_v2_data(data: &DataDir) -> Result<bool, DirError> {
             }
         }
     }
+
     Ok(false)
 }
 

@@ -70,7 +70,8 @@ impl ExternalError {
 
     /// Classifies a failed request by the messages in etcd's `api/v3rpc/rpctypes/error.go`, or by its TLS error.
     pub async fn of_request(config: &ExternalEtcdConfig, url: &EtcdUrl, error: &ClientError) -> Self {
-        let (url, why) = (url.clone(), error.to_string());
+        let url = url.clone();
+        let why = error.to_string();
         let next = match why.trim_start_matches("etcdserver: ").trim_start_matches("auth: ") {
             "rpc not supported for learner" => return Self::Learner(url),
             "permission denied" | "user name not found" | "user not found" => GRANT_ROOT,

@@ -234,13 +234,16 @@ impl ExternalEtcd {
     /// Asks all endpoints at once, and chooses the member to take a snapshot from.
     pub async fn source(&self) -> Result<ExternalSource, ExternalError> {
         self.check_files()?;
-        let (mut found, mut failures) = (Vec::new(), Vec::new());
+
+        let mut found = Vec::new();
+        let mut failures = Vec::new();
         for probed in join_all(self.config.endpoints.iter().map(|url| self.probe(url))).await {
             match probed {
                 Ok(source) => found.push(source),
                 Err(failure) => failures.push(failure),
             }
         }
+
         let candidate = |source: &ExternalSource| SourceCandidate {
             cluster_id: source.status.report.cluster_id.clone(),
             is_learner: source.status.is_learner,

@@ -138,12 +138,15 @@ pub(super) fn channel(
         .origin(url.to_string().parse()?)
         .connect_timeout(REQUEST_TIMEOUT);
     let endpoint = if let ChannelAccess::ReadWrite(timeout) = access { endpoint.timeout(timeout) } else { endpoint };
-    let (config, url) = (config.clone(), url.clone());
+
+    let config = config.clone();
+    let url = url.clone();
     let connector = service_fn(move |_| {
         let opening = open_socket(config.clone(), url.clone(), HTTP_2);
         async move { opening.await.map(TokioIo::new) }
     });
     let channel = endpoint.connect_with_connector_lazy(connector);
+
     Ok(etcd_client::Channel::Custom(BoxCloneSyncService::new(service_fn(move |request: Request<Body>| {
         let channel = channel.clone();
         async move {

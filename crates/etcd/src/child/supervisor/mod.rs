@@ -191,6 +191,7 @@ impl<S: SpawnChild> Supervisor<S> {
                 return NextStep::Rest;
             }
         }
+
         let tail = OutputTail::new(launch.log, launch.is_gated);
         self.spawned_at = clock::monotonic();
         match self.spawner.spawn(&launch, tail.clone()).await {
@@ -204,12 +205,14 @@ impl<S: SpawnChild> Supervisor<S> {
                     status.failure = None;
                     status.tail = tail;
                 });
+
                 let program = launch.program.path().display();
                 if self.status.borrow().restarts() > 0 {
                     tracing::info!(pid, %program, "etcd started again");
                 } else {
                     tracing::debug!(pid, %program, "etcd started");
                 }
+
                 if let Some(reply) = reply {
                     send_reply(reply, Ok(()));
                 }
@@ -232,6 +235,7 @@ impl<S: SpawnChild> Supervisor<S> {
             Some(data) => data_disk_usage(&data).await,
             None => None,
         };
+
         if is_for_disk(&exit, disk) {
             let wait = self.history.exited_for_disk(run, random::jitter());
             tracing::warn!(
@@ -247,6 +251,7 @@ impl<S: SpawnChild> Supervisor<S> {
             });
             return NextStep::Backoff(wait, disk);
         }
+
         match self.history.exited(run, random::jitter()) {
             RestartDecision::Retry(wait) => {
                 tracing::warn!(
@@ -290,6 +295,7 @@ impl<S: SpawnChild> Supervisor<S> {
                 },
             }
         };
+
         let Some(command) = asked else {
             let now = clock::monotonic();
             return match process.reap().await {
@@ -300,6 +306,7 @@ impl<S: SpawnChild> Supervisor<S> {
                         self.enter_failed(report);
                         return NextStep::Rest;
                     }
+
                     tail.show();
                     // The last fatal line gives the reason for the exit, such as a full disk.
                     let line = tail.fatal_line();
@@ -310,6 +317,7 @@ impl<S: SpawnChild> Supervisor<S> {
                 None => self.handle_unkillable(process.pid(), PendingCommands::default()),
             };
         };
+
         self.stop_on_command(command, process).await
     }
 
@@ -377,6 +385,7 @@ impl<S: SpawnChild> Supervisor<S> {
         self.enter_state(ChildState::Stopping, |_| {});
         let grace = self.launch.as_ref().map_or(Duration::ZERO, |launch| launch.grace);
         let pid = process.pid();
+
         if !at_once {
             process.terminate();
             let deadline = tokio::time::sleep(grace);
@@ -385,6 +394,7 @@ impl<S: SpawnChild> Supervisor<S> {
             let slow = tokio::time::sleep(Duration::from_secs(3));
             tokio::pin!(slow);
             let mut is_logged = false;
+
             loop {
                 tokio::select! {
                     () = process.ended() => return,
@@ -412,6 +422,7 @@ impl<S: SpawnChild> Supervisor<S> {
                 }
             }
         }
+
         process.kill();
         // A killed process exits immediately unless it is blocked on disk I/O, in which case a longer wait would not
         // help.
@@ -422,6 +433,7 @@ impl<S: SpawnChild> Supervisor<S> {
         let over = tokio::time::sleep((self.pause)(wait));
         let recovered = wait_for_disk_recovery(self.launch.as_ref().map(|launch| launch.data.clone()), disk);
         tokio::pin!(over, recovered);
+
         loop {
             tokio::select! {
                 () = &mut over => return NextStep::Spawn(None),
