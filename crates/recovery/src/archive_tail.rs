@@ -29,7 +29,8 @@ async fn store(
     if !config.snapshot.archive.is_on {
         return;
     }
-    let (local, node) = (LocalArchive(config.snapshot.place(data)), config.node_name.clone());
+    let local = LocalArchive(config.snapshot.place(data));
+    let node = config.node_name.clone();
     let stored = blocking(move || tail::complete_timeline(&local, &node, &end, read)).await;
     if let Err(failure) = stored.unwrap_or_else(|panicked| Err(panicked.into())) {
         log_failure!(warn, failure.to_report(), "cannot archive the last writes of the previous timeline");

@@ -82,9 +82,11 @@ pub async fn check_end(
 
 /// Fails if `latest` has selected the snapshot `name`, whose data a restore has discarded.
 pub fn check_not_discarded(intent: RestoreIntent, provenance: &Provenance, name: &str) -> Result<(), AppError> {
-    let (Some(discarded), true) = (&provenance.discarded, intent.stops_at(RestoreObstacle::DiscardedData)) else {
+    let Some(discarded) = &provenance.discarded else { return Ok(()) };
+    if !intent.stops_at(RestoreObstacle::DiscardedData) {
         return Ok(());
-    };
+    }
+
     let next = format!(
         "to find the newest state, run: quorate backups. To restore the discarded data anyway, replace `{LATEST}` with \
          the snapshot's full name: {}",
@@ -95,7 +97,8 @@ pub fn check_not_discarded(intent: RestoreIntent, provenance: &Provenance, name:
 
 /// Returns the changes that a restore of `origin` discards. It never fails, because a plan is complete without them.
 pub async fn discarded_changes(mut locator: SnapshotLocator, origin: &BackupOrigin) -> Option<DiscardedChanges> {
-    let (revision, cluster_id) = (origin.shared_revision.or(origin.revision)?, origin.cluster_id.as_ref()?);
+    let revision = origin.shared_revision.or(origin.revision)?;
+    let cluster_id = origin.cluster_id.as_ref()?;
     locator.s3.is_on &= locator.s3.is_asked;
     let search = async {
         let mut reader = ArchiveReader::open(&locator).await.ok()?;

@@ -143,6 +143,7 @@ pub fn build(
     create_directories(dir)?;
     let path = database_path(dir);
     let file = durable::create(&path, PRIVATE_FILE_MODE)?;
+
     let (hash, built) = std::thread::scope(|scope| {
         let hash = snapshot.trailer.map(|trailer| scope.spawn(move || matches_trailer(snapshot, trailer, control)));
         let leases = (!spec.keeps_leases).then(|| scope.spawn(|| read_leases(snapshot, control)));
@@ -154,6 +155,7 @@ pub fn build(
         });
         (hash.map(std::thread::ScopedJoinHandle::join), built)
     });
+
     let hash_is_right = match hash {
         None => None,
         Some(Ok(Ok(is_right))) => Some(is_right),
@@ -163,6 +165,7 @@ pub fn build(
     if control.is_cancelled() {
         return Err(BuildError::Cancelled);
     }
+
     match built {
         Err(BuildError::Snapshot(VerifyError::Corrupt { path, finding, .. })) => {
             Err(VerifyError::Corrupt { path, finding, hash_is_right }.into())
@@ -188,11 +191,13 @@ pub(crate) fn build_from_source(
     let snapshot = &source.file;
     let Some(verified) = source.verified() else { return build(snapshot, dir, spec, control, progress) };
     let file = move_or_copy_database(source, &place(dir)?, control, progress)?;
+
     let changed = || BuildError::Changed(snapshot.path.clone());
     let found = |error| match error {
         ReadError::Damaged(_) => changed(),
         error => VerifyError::of(error, &snapshot.path, None).into(),
     };
+
     // An edit only appends pages, so the original tree can be read at the same time.
     let original = BoltDatabase::open(&file, snapshot.database_size, length_check(snapshot)).map_err(found)?;
     let (checksum, built) = std::thread::scope(|scope| {
@@ -201,12 +206,14 @@ pub(crate) fn build_from_source(
         let built = leases.map_err(found).and_then(|leases| finish_data_dir(&file, dir, spec, leases, &snapshot.path));
         (checksum.join(), built)
     });
+
     if checksum.map_err(|_| BuildError::WorkerPanicked)?.map_err(found)? != verified.inspection.status_hash {
         return Err(changed());
     }
     if control.is_cancelled() {
         return Err(BuildError::Cancelled);
     }
+
     complete(built?, dir, spec)
 }
 
@@ -278,7 +285,8 @@ pub fn take_database(from: &DirHandle, dir: &DirHandle) -> Result<(), DirError> 
         let missing = || DirError::Missing(dir.path().join("member/snap"));
         dir.open_nested(&["member", "snap"])?.ok_or_else(missing)
     };
-    let (from, to) = (snap(from)?, snap(dir)?);
+    let from = snap(from)?;
+    let to = snap(dir)?;
     from.rename(DATABASE_FILE, &to, DATABASE_FILE)?;
     // Check the file after the move, when no other user can replace it any more.
     let missing = || DirError::Replaced(to.path().join(DATABASE_FILE));
@@ -319,11 +327,13 @@ fn copy_database(
         path: path.to_path_buf(),
         source,
     })?;
+
     let mut at = 0;
     while at < size {
         if control.is_cancelled() {
             return Err(BuildError::Cancelled);
         }
+
         let wanted = usize::try_from(size - at).unwrap_or(usize::MAX).min(CHUNK_BYTES);
         match durable::copy_range(&snapshot.database, file, at, wanted) {
             Ok(0) => {
@@ -341,6 +351,7 @@ fn copy_database(
         }
         progress(at, size);
     }
+
     Ok(())
 }
 
@@ -417,10 +428,12 @@ fn edit_database(
     let mut editor = BoltEditor::open(file).map_err(found)?;
     let before = OriginalDatabase::from_editor(file, &mut editor).map_err(found)?;
     let note = before.written.map(|written| plan::check_target(written, spec.target)).transpose()?.flatten();
+
     if editor.meta().freelist != NO_FREELIST {
         // Validate the freelist now, because the editor discards it and the later inspection cannot check it.
         BoltDatabase::open_newest(file).and_then(|database| database.reachable_pages()).map_err(unread)?;
     }
+
     let members = editor.bucket(b"members").map_err(found)?;
     let members_before = members.len();
     members.clear();
@@ -428,11 +441,14 @@ fn edit_database(
         members.insert(member.key().into_bytes(), member.json().into_bytes());
     }
     editor.bucket(b"members_removed").map_err(found)?.clear();
+
     let alarms = editor.bucket(b"alarm").map_err(found)?;
     let cleared_alarms = alarms.keys().filter_map(|key| inspect::alarm_name(key)).collect();
     alarms.clear();
+
     let above = if spec.raise > 0 { spec.above } else { 0 };
     let raised = plan::bumped(before.revision.max(above), spec.raise)?;
+
     let meta = editor.bucket(b"meta").map_err(found)?;
     meta.insert(b"consistent_index".to_vec(), spec.membership.count().to_be_bytes().to_vec());
     if spec.target.minor >= 5 {
@@ -442,17 +458,20 @@ fn edit_database(
         meta.remove(&b"term"[..]);
         meta.remove(&b"confState"[..]);
     }
+
     if spec.target.minor < 6 {
         meta.remove(&b"storageVersion"[..]);
     } else if before.storage.is_some_and(|storage| storage.minor > spec.target.minor) {
         // The storage format has not changed since 3.6, but etcd rejects a storage version that is newer than its own.
         meta.insert(b"storageVersion".to_vec(), format!("{}.0", spec.target.minor_text()).into_bytes());
     }
+
     let bump = (spec.raise > 0).then(|| keyspace::revision_key(raised).to_vec());
     if let Some(revision) = &bump {
         // etcd finishes this compaction at startup, which makes all older revisions unavailable.
         meta.insert(b"scheduledCompactRev".to_vec(), revision.clone());
     }
+
     // Drop the leases as if they had expired, so that a watcher that resumes after the compaction sees their keys being
     // deleted.
     if leases.is_some() {
@@ -462,11 +481,13 @@ fn edit_database(
     plan::bumped(raised, leases.revisions())?;
     let records = bump.map(|revision| (revision, Vec::new())).into_iter().chain(leases.deletions(raised));
     editor.append(b"key", records).map_err(found)?;
+
     let cluster = editor.bucket(b"cluster").map_err(found)?;
     if before.cluster.is_some_and(|agreed| (agreed.major, agreed.minor) > (spec.target.major, spec.target.minor)) {
         let version = EtcdVersion::new(spec.target.major, spec.target.minor, 0);
         cluster.insert(b"clusterVersion".to_vec(), version.to_string().into_bytes());
     }
+
     editor.write(path).map_err(found)?;
     Ok(EditSummary { revision_before: before.revision, cleared_alarms, members_before, note })
 }

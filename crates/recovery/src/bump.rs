@@ -25,7 +25,9 @@ impl RecoveryOperation<'_> {
         notes: &mut Vec<String>,
     ) -> Result<RevisionBump, AppError> {
         let known = revision.max(self.above.unwrap_or_else(|| revision_in_use(self.data)));
-        let (configured, now) = (self.config.revision_bump(), clock::now());
+        let configured = self.config.revision_bump();
+        let now = clock::now();
+
         let goes_back = match kind {
             OperationKind::Restore | OperationKind::Undo => true,
             OperationKind::Reset => self.may_drop_shared_writes()?,
@@ -36,11 +38,13 @@ impl RecoveryOperation<'_> {
             notes.extend(bump.is_none().then(|| RESTART_WATCHERS_WARNING.to_owned()));
             return Ok(bump);
         }
+
         let Some(member) = self.data.open_member()? else { return Ok(RevisionBump::NONE) };
         let Some(mismatch) = datastore::wal_mismatch(&member)? else { return Ok(RevisionBump::NONE) };
         if kind == OperationKind::Migration {
             return Err(StoreError::Log { member: self.data.etcd_member(), mismatch }.into());
         }
+
         notes.push(format!(
             "{mismatch}. The older data is kept, and the revision is bumped so that it does not go backwards"
         ));

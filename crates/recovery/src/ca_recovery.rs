@@ -96,6 +96,7 @@ pub async fn recover(config: &Config, data: &DataDir) -> Result<(), AppError> {
     if unusable.is_empty() || !has_data(data) {
         return Ok(());
     }
+
     let damaged: Vec<&PathBuf> = unusable
         .iter()
         .filter_map(|error| if let PkiError::CaInvalid { path, .. } = error { Some(path) } else { None })
@@ -104,6 +105,7 @@ pub async fn recover(config: &Config, data: &DataDir) -> Result<(), AppError> {
     for path in &damaged {
         durable::rename(path, &retired_as(path))?;
     }
+
     let found = find_and_install_cas(config, data).await;
     if !matches!(found, Ok(true)) {
         // Put the damaged files back, so that a later step reports what is wrong with them.
@@ -111,6 +113,7 @@ pub async fn recover(config: &Config, data: &DataDir) -> Result<(), AppError> {
             durable::rename(&retired_as(path), path)?;
         }
     }
+
     match found {
         Ok(true) => Ok(()),
         _ if !damaged.is_empty() => Ok(()),
@@ -132,9 +135,11 @@ pub async fn recover(config: &Config, data: &DataDir) -> Result<(), AppError> {
 async fn find_and_install_cas(config: &Config, data: &DataDir) -> Result<bool, AppError> {
     let record = record_file::load(data)?.unwrap_or_default();
     log_fixes(&data.prepare()?);
+
     let own = quorate_pki::token::read(data).ok().flatten();
     let tokens: Vec<Secret> = own.into_iter().chain(config.token.clone()).collect();
     let seals = own_seals(config, data).await?;
+
     for token in &tokens {
         for seal in &seals {
             if install_sealed_cas(config, data, token, seal.clone()).await.is_ok() {
@@ -142,6 +147,7 @@ async fn find_and_install_cas(config: &Config, data: &DataDir) -> Result<bool, A
                 return Ok(true);
             }
         }
+
         let servers = candidate_servers(config, Some(&record));
         let asked = servers.iter().filter(|url| !config.is_own(url)).map(|url| fetch_seal(url, token));
         if let Some((url, seal)) = first_some(asked).await {
@@ -150,10 +156,12 @@ async fn find_and_install_cas(config: &Config, data: &DataDir) -> Result<bool, A
             return Ok(true);
         }
     }
+
     // Assume that there are other servers, because the record of a shared database omits stopped servers.
     if data.datastore().is_some_and(Datastore::is_shared) {
         return Err(SharedCasLost { dir: data.tls() }.into());
     }
+
     // The record may be missing too, for example if the data was moved here by hand.
     let stored = data.clone();
     if record.member_count() > 1 || blocking(move || member_count(&stored)).await? > 1 {
@@ -162,6 +170,7 @@ async fn find_and_install_cas(config: &Config, data: &DataDir) -> Result<bool, A
         }
         return Err(CasLost { dir: data.tls(), invocation: config.invocation.clone() }.into());
     }
+
     Ok(false)
 }
 
@@ -172,7 +181,9 @@ pub async fn install_sealed_cas(
     token: &Secret,
     seal: SealedCaBundle,
 ) -> Result<CertificateStatus, AppError> {
-    let (of_work, token, names) = (data.clone(), token.clone(), config.certificate_names());
+    let of_work = data.clone();
+    let token = token.clone();
+    let names = config.certificate_names();
     let certificates = blocking(move || {
         let bundle = seal.open(quorate_pki::token::parse(token.reveal())?.password)?;
         let certificates = quorate_pki::ensure(&of_work, &names, CaSource::Received(&bundle), EtcdState::Stopped)?;
@@ -202,9 +213,11 @@ fn log_recovered(from: &str) {
 
 /// Returns the seals in the local data, followed by the seals in the manifests of the newest snapshots.
 async fn own_seals(config: &Config, data: &DataDir) -> Result<Vec<SealedCaBundle>, AppError> {
-    let (of_work, dir) = (data.clone(), config.snapshot.place(data));
+    let of_work = data.clone();
+    let dir = config.snapshot.place(data);
     let (database, listed) =
         blocking(move || (datastore::database_in_use(&of_work), list::list(&dir).unwrap_or_default())).await?;
+
     let mut seals = match database {
         Ok(Some(database)) => {
             let size = database.metadata().map_or(0, |found| found.len());
@@ -225,6 +238,7 @@ async fn own_seals(config: &Config, data: &DataDir) -> Result<Vec<SealedCaBundle
             Vec::new()
         }
     };
+
     seals.extend(listed.into_iter().rev().filter_map(|listed| listed.manifest?.seal).take(MAX_SNAPSHOTS));
     Ok(seals)
 }

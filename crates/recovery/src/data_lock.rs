@@ -45,7 +45,8 @@ fn remove_temporary_files(data: &DataDir, snapshots: &Path) -> Result<(), DataDi
 /// Logs each correction. In a container, corrected modes share one line, because Kubernetes opens every file in a
 /// volume to `fsGroup`.
 pub fn log_fixes(fixes: &[PermissionFix]) {
-    let (mut closed, mut transferred) = (Vec::new(), Vec::new());
+    let mut closed = Vec::new();
+    let mut transferred = Vec::new();
     for fix in fixes {
         match fix {
             PermissionFix::ModeTightened(path) => closed.push(path),

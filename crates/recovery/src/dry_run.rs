@@ -134,7 +134,8 @@ impl RecoveryOperation<'_> {
         if !self.options.leaves_stalled_restore {
             self.check_data(data_state(self.data)?, before.as_ref())?;
         }
-        let (revision, mut notes) = (crate::revision::revision_in_use(self.data), Vec::new());
+        let revision = crate::revision::revision_in_use(self.data);
+        let mut notes = Vec::new();
         let after = self.revision_bump(OperationKind::Reset, revision, &mut notes)?.apply(revision)?;
         if self.data.datastore() == Some(Datastore::Etcd) {
             notes.push(replay::KEPT_WRITES_NOTE.to_owned());

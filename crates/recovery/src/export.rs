@@ -69,7 +69,8 @@ pub async fn export_database(
     let other_program;
     let program = match datadir::datastore_of(&member)? {
         Some(found) if !found.is_etcd() => {
-            let (near, to) = (near.clone(), to.to_path_buf());
+            let near = near.clone();
+            let to = to.to_path_buf();
             return Ok(blocking(move || datastore::write_database(&near, &member, &to)).await??);
         }
         _ if program.datastore().is_etcd() => program,
@@ -79,15 +80,19 @@ pub async fn export_database(
             &other_program.0
         }
     };
+
     let _ = durable::sweep_named(&near.db(), COPY_DIR_LABEL);
     let work = durable::create_pending_dir(&near.db().join(COPY_DIR_LABEL))?;
     let data = DataDir::new(work.path()).with_etcd_user(config.etcd.user.clone());
     data.prepare_for_lock()?;
     data.prepare()?;
-    let (copy, bytes) = (data.etcd_member(), replay::size_of(&member));
+
+    let copy = data.etcd_member();
+    let bytes = replay::size_of(&member);
     blocking(move || replay::copy(&member, &copy, &mut progress)).await??;
     let etcd = data.open_etcd()?.ok_or_else(|| DirError::Missing(data.etcd()))?;
     data.chown_to_etcd_user(&etcd)?;
+
     // The server may have changed its version of etcd since the data was retired.
     let other = program.other_for_data(config, data_version(&data, None)).await?;
     let program = other.as_ref().map_or_else(|| program.clone(), IsolatedProgram::of);
@@ -102,6 +107,7 @@ pub async fn export_database(
         is_gentle: true,
     };
     replay::run(&isolated, &program, bytes, control).await?;
+
     let snap = etcd.open_nested(&[DataDir::MEMBER_NAME, "snap"])?.ok_or_else(|| DirError::Missing(data.etcd_bolt()))?;
     let target = DirHandle::open(to.parent().unwrap_or(Path::new("/")))?;
     Ok(snap.rename("db", &target, to.file_name().unwrap_or_default())?)

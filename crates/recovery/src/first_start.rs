@@ -35,7 +35,8 @@ pub fn is_unused(data: &DataDir, is_stopped: bool) -> bool {
 }
 
 fn is_proven_unused(data: &DataDir, is_stopped: bool) -> Option<bool> {
-    let (record, member) = (record_file::load(data).ok()??, data.open_member().ok()??);
+    let record = record_file::load(data).ok()??;
+    let member = data.open_member().ok()??;
     let is_etcd = match data.datastore()? {
         Datastore::Etcd => true,
         Datastore::Sqlite if is_stopped => false,
@@ -69,10 +70,12 @@ pub fn leave_cluster(data: &DataDir) -> Result<Option<PathBuf>, AppError> {
 
 /// Completes [`leave_cluster`], if it has begun. Every step can be repeated.
 pub(crate) fn finish_leaving(data: &DataDir) -> Result<Option<PathBuf>, AppError> {
-    let (pending, now) = (data.server().join(PENDING_DIR), clock::unix_seconds(clock::now()));
+    let pending = data.server().join(PENDING_DIR);
+    let now = clock::unix_seconds(clock::now());
     if !pending.is_dir() {
         return Ok(None);
     }
+
     let mut old = None;
     // The record is the first file to be moved, so these steps are complete if it is gone.
     if let Some(record) = record_file::load(data)? {
@@ -82,6 +85,7 @@ pub(crate) fn finish_leaving(data: &DataDir) -> Result<Option<PathBuf>, AppError
         left.insert(record.cluster_id);
         served::update(data, |served| *served = ServedTimelines { left, ..ServedTimelines::default() })?;
     }
+
     let records =
         [data.cluster(), data.first_start(), data.founding(), data.uploads(), data.rolling(), data.restore_vote()];
     let secrets = [data.token(), data.token_state(), data.backup_keys(), data.tls()];
@@ -89,10 +93,12 @@ pub(crate) fn finish_leaving(data: &DataDir) -> Result<Option<PathBuf>, AppError
         durable::rename(path, &pending.join(path.file_name().unwrap_or_default()))?;
         faults::point("leave::moved").map_err(system_error("set the cluster's files aside"))?;
     }
+
     let kept = unused_name(&data.server(), now);
     durable::rename(&pending, &kept)?;
     data.prepare()?;
     keyring::forget_own_token();
+
     tracing::warn!(
         event = "data-set-aside",
         to = old.as_ref().map(|old| old.display().to_string()),
@@ -103,7 +109,11 @@ pub(crate) fn finish_leaving(data: &DataDir) -> Result<Option<PathBuf>, AppError
 }
 
 fn retire(data: &DataDir, record: &ClusterRecord, was_unused: bool, now: u64) -> Result<Option<PathBuf>, AppError> {
-    let Some(dirs) = RecoveryDirs::of(data)?.filter(|_| retired::is_in_use(data)) else { return Ok(None) };
+    let Some(dirs) = RecoveryDirs::of(data)? else { return Ok(None) };
+    if !retired::is_in_use(data) {
+        return Ok(None);
+    }
+
     if let Some(dir) = dirs.dir.open_dir(&dirs.name)? {
         let read = data.open_member()?.and_then(|member| ClientData::read(data, &member, 0).ok()?);
         let has_no_writes = data.open_member()?.is_some_and(|member| was_never_written(&member).unwrap_or(false));

@@ -71,7 +71,7 @@ pub async fn verify(
     input: &GateInput<'_>,
     control: &JobControl,
 ) -> Result<GateReport, GateError> {
-    let bump = input.bumped_to.filter(|_| !program.datastore().is_etcd());
+    let bump = if program.datastore().is_etcd() { None } else { input.bumped_to };
     let flags = bump.map(|revision| EtcdFlag { key: BUMP_REVISION_TO.into(), value: revision.to_string() });
     let mut running = isolated_etcd.start_with(program, flags).await?;
     let checked = run_checks(&mut running, input, control).await;
@@ -106,11 +106,13 @@ async fn run_checks(
         })
         .await?;
     let took = begun.elapsed();
+
     faults::cancellable_point("restore::gate", || control.is_cancelled()).map_err(GateError::System)?;
     compare("the number of members", &member.members, &input.expected.members.len())?;
     if let Some(revision) = input.bumped_to {
         compare("the revision", &member.revision.min(revision), &revision)?;
     }
+
     let failed = |act| move |source| GateError::Client { act, source };
     if let Some(data) = input.data {
         // The revision may be higher than expected, because leases can expire here too and their keys are then deleted.
@@ -120,6 +122,7 @@ async fn run_checks(
         compare("the number of keys", &keys, &data.keys)?;
         compare("HashKV", &hash, &data.hash_kv)?;
     }
+
     let mark = hex::encode(quorate_base::random::random_bytes::<8>().map_err(GateError::System)?);
     let key = format!("quorate/gate/{mark}");
     let written = retry_on_timeout(running, input, control, async || client.write_and_delete_probe(&key).await).await?;

@@ -87,6 +87,7 @@ impl RecoveryOperation<'_> {
         if self.options.keeps_identity {
             return Ok(CaSelection { sealed: None, of_snapshot: None });
         }
+
         let data = self.data;
         let given = quorate_pki::token::given_or_successor(data, self.config.token.as_ref())?;
         let given_password = given.as_ref().map(quorate_pki::token::password_in).transpose()?;
@@ -100,8 +101,10 @@ impl RecoveryOperation<'_> {
         let is_provisional = snapshot.is_some()
             && !matches!(self.database_cas, DatabaseCas::Opened { .. })
             && data.unserved_cas().exists();
+
         let mut sealed = SealedCas::Missing;
-        let (mut opened, mut is_later) = (None, false);
+        let mut opened = None;
+        let mut is_later = false;
         if let Some(snapshot) = snapshot
             && (!self.options.new_identity || self.options.intent.stops_at(RestoreObstacle::SecondCluster))
         {
@@ -111,13 +114,16 @@ impl RecoveryOperation<'_> {
             for seal in self.provenance.later.seals.iter().chain(&own) {
                 let is_other = !own.iter().any(|one| one.is_same(seal));
                 let Some(password) = given_password.clone().or_else(|| local_password.clone()) else { continue };
-                let (seal, tried) = (seal.clone(), password.clone());
+
+                let seal = seal.clone();
+                let tried = password.clone();
                 match blocking(move || seal.open_with_former(&tried, &BackupKeys::load().former)).await? {
                     // `--new-identity` is the way past unusable CAs.
                     Ok(bundle) if self.options.new_identity && bundle.made(data, clock::now()).is_err() => {}
                     Ok(bundle) => {
                         sealed = SealedCas::Opened { made: creation_time(&bundle, data)? };
-                        (opened, is_later) = (Some((bundle, password)), is_other);
+                        opened = Some((bundle, password));
+                        is_later = is_other;
                         break;
                     }
                     Err(PkiError::SealClosed | PkiError::SealUnreadable | PkiError::KdfParameters) => {}
@@ -126,31 +132,38 @@ impl RecoveryOperation<'_> {
                 }
             }
         }
+
         let token = match (&given_password, &local_password) {
             (None, _) => GivenToken::Missing,
             (Some(given), Some(local)) if given == local => GivenToken::Local,
             (Some(_), _) => GivenToken::Other,
         };
+
         let of_snapshot = opened.as_ref().map(|(bundle, _)| bundle.clone());
         if self.options.new_identity {
             // The seal was only opened to ask the other servers.
-            (sealed, opened) = (SealedCas::Missing, None);
+            sealed = SealedCas::Missing;
+            opened = None;
         }
+
         let has_database_cas = matches!(self.database_cas, DatabaseCas::Opened { .. });
         let gives_way = opened.is_some() && !has_database_cas && self.is_new_to_backup(snapshot).await?;
         // This server's own token is no more than a missing token, but must not become a wrong token.
         let token = if is_provisional && token == GivenToken::Local { GivenToken::Missing } else { token };
         let local = if gives_way || is_provisional { LocalCas::Missing } else { local };
         let decision = restore::decide_identity(local, sealed, token, self.options.new_identity);
+
         if let (IdentityDecision::Local, DatabaseCas::Opened { bundle, password, .. }) = (decision, &self.database_cas)
         {
             let is_other = opened.is_some_and(|(theirs, _)| theirs.server.key != bundle.server.key);
             report.notes.push(database_cas_note(is_other));
             return Ok(CaSelection { sealed: Some((CaBundle::clone(bundle), password.clone())), of_snapshot });
         }
+
         if token == GivenToken::Other && local_password.is_some() && !is_provisional {
             report.notes.push(REPLACED_TOKEN_NOTE.into());
         }
+
         let lacks_token = sealed == SealedCas::Closed && given_password.is_none();
         match decision {
             IdentityDecision::Refused => {
@@ -179,7 +192,9 @@ impl RecoveryOperation<'_> {
                 report.lacked_token = lacks_token;
             }
         }
-        Ok(CaSelection { sealed: opened.filter(|_| decision == IdentityDecision::Sealed), of_snapshot })
+
+        let selected = if decision == IdentityDecision::Sealed { opened } else { None };
+        Ok(CaSelection { sealed: selected, of_snapshot })
     }
 
     /// Returns the state of this server's CAs. A dry run has not recovered missing CAs, so it checks whether the real
@@ -197,9 +212,11 @@ impl RecoveryOperation<'_> {
     /// Checks whether the backup is from another cluster, and nothing depends on this server's CAs because they are
     /// unused or the operator has moved them away.
     async fn is_new_to_backup(&self, snapshot: Option<&Arc<SourceSnapshot>>) -> Result<bool, AppError> {
-        let Some(snapshot) = snapshot.filter(|_| self.options.lacked_cas || self.options.replaces_unused) else {
+        let Some(snapshot) = snapshot else { return Ok(false) };
+        if !self.options.lacked_cas && !self.options.replaces_unused {
             return Ok(false);
-        };
+        }
+
         let Some(record) = record_file::load(self.data)? else { return Ok(false) };
         let mut cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone());
         if cluster_id.is_none() {
@@ -237,9 +254,12 @@ impl RecoveryOperation<'_> {
         if self.options.keeps_identity {
             return Ok(());
         }
-        let (data, names) = (self.data.clone(), self.config.certificate_names());
+
+        let data = self.data.clone();
+        let names = self.config.certificate_names();
         let token = if let Some((bundle, password)) = identity.sealed {
-            let (staged, configured) = (staged_identity(self.data), self.config.token.clone());
+            let staged = staged_identity(self.data);
+            let configured = self.config.token.clone();
             blocking(move || {
                 faults::point("restore::identity").on("prepare the CAs in", &data.restore())?;
                 discard_staged_identity(&data)?;
@@ -247,6 +267,7 @@ impl RecoveryOperation<'_> {
                 staged.prepare_for_lock()?;
                 staged.prepare()?;
                 quorate_pki::ensure(&staged, &names, CaSource::Received(&bundle), EtcdState::Stopped)?;
+
                 if let Some(configured) = &configured {
                     quorate_pki::token::accept_hash_after_restore(&staged, configured)?;
                 }
@@ -258,6 +279,7 @@ impl RecoveryOperation<'_> {
                 durable::write_file(&data.unserved_cas(), b"", PRIVATE_FILE_MODE)?;
             }
             blocking(move || quorate_pki::ensure(&data, &names, CaSource::Create, EtcdState::Stopped)).await??;
+
             if let Some(given) = quorate_pki::token::given_or_successor(self.data, self.config.token.as_ref())? {
                 let (token, is_of_another) = quorate_pki::token::given_or_new(self.data, &given)?;
                 if is_of_another {
@@ -274,6 +296,7 @@ impl RecoveryOperation<'_> {
                 None
             }
         };
+
         if let Some(token) = token {
             let text = format!("{}\n", token.reveal());
             durable::write_file(&staged_token(self.data), text.as_bytes(), PRIVATE_FILE_MODE)?;
@@ -346,7 +369,8 @@ fn local_cas_note(sealed: SealedCas, opened: Option<&(CaBundle, Secret)>, data: 
 /// Returns `None` if the CAs are the same or the token does not open the seal. It blocks briefly to derive the key.
 pub fn different_cas_warning(data: &DataDir, seal: &SealedCaBundle) -> Option<String> {
     let password = quorate_pki::token::load(data).ok()?;
-    let (theirs, ours) = (seal.open(password.reveal()).ok()?, CaBundle::load(data).ok()?);
+    let theirs = seal.open(password.reveal()).ok()?;
+    let ours = CaBundle::load(data).ok()?;
     (theirs.server.key != ours.server.key).then(|| {
         "the snapshot is from a cluster with different CAs. This cluster keeps its own CAs, so clients need \
          certificates from this cluster (see quorate env). To keep the existing client certificates instead, \

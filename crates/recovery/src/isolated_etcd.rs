@@ -176,6 +176,7 @@ impl IsolatedEtcd<'_> {
         extra_flag: Option<EtcdFlag>,
     ) -> Result<IsolatedEtcdHandle, IsolatedEtcdError> {
         let system = |act| move |source| IsolatedEtcdError::System { act, source };
+
         let trust = DataDir::new(self.trust).with_etcd_user(self.config.etcd.user.clone());
         trust.prepare_for_lock()?;
         trust.prepare()?;
@@ -185,6 +186,7 @@ impl IsolatedEtcd<'_> {
         {
             trust.set_certificate_modes(&trust.certificate(expiry.name))?;
         }
+
         let reserved = ReservedPorts::new().map_err(system("find a free loopback port"))?;
         let identity = MemberStartOptions {
             name: self.name.to_owned(),
@@ -193,6 +195,7 @@ impl IsolatedEtcd<'_> {
             is_gated: false,
             is_compared: false,
         };
+
         let mut flags = settings::isolated_settings(
             self.config,
             &trust,
@@ -206,6 +209,7 @@ impl IsolatedEtcd<'_> {
         if self.force_new_cluster {
             flags.push(EtcdFlag { key: "force-new-cluster".into(), value: "true".into() });
         }
+
         let launch = LaunchSpec {
             program: program.checked.clone(),
             user: self.config.etcd.user.clone(),
@@ -217,6 +221,7 @@ impl IsolatedEtcd<'_> {
             is_gated: false,
             has_client_socket: false,
         };
+
         let spawner = if self.is_gentle { ProcessSpawner::start_gently() } else { ProcessSpawner::start() };
         let (supervisor, handle) = Supervisor::new(spawner.map_err(system("start a thread"))?);
         let url = format!("https://127.0.0.1:{}", reserved.ports[0]);
@@ -244,20 +249,25 @@ impl IsolatedEtcdHandle {
         mut ask: impl AsyncFnMut() -> Result<T, String>,
     ) -> Result<T, IsolatedEtcdError> {
         let begun = clock::monotonic();
-        let (mut reminded, mut wait, mut why) = (begun, MIN_POLL_INTERVAL, "no response yet".to_owned());
+        let mut reminded = begun;
+        let mut wait = MIN_POLL_INTERVAL;
+        let mut why = "no response yet".to_owned();
         let mut child = self.handle.watch();
+
         loop {
             let status = child.borrow_and_update().clone();
             if matches!(status.state, ChildState::Backoff | ChildState::Failed) {
                 let exit = status.last_exit.unwrap_or_else(|| "an unknown exit status".into());
                 return Err(IsolatedEtcdError::Ended { exit, lines: status.tail.short_lines() });
             }
+
             if status.state == ChildState::Starting {
                 match ask().await {
                     Ok(answer) => return Ok(answer),
                     Err(wrong) => why = wrong,
                 }
             }
+
             if begun.elapsed() >= deadline {
                 return Err(IsolatedEtcdError::Timeout { after: deadline, why });
             }
@@ -265,6 +275,7 @@ impl IsolatedEtcdHandle {
                 reminded = clock::monotonic();
                 tracing::info!(waited_s = begun.elapsed().as_secs(), why, "waiting for etcd");
             }
+
             tokio::select! {
                 () = tokio::time::sleep(wait) => wait = (wait * 3 / 2).min(MAX_POLL_INTERVAL),
                 _ = child.changed() => {}

@@ -53,7 +53,7 @@ impl KnownSnapshots {
     /// Returns the newest backup, unless the operator has to choose between several histories.
     #[must_use]
     pub(crate) fn only(self) -> Option<KnownSnapshot> {
-        self.newest.filter(|_| self.candidates.is_empty())
+        if self.candidates.is_empty() { self.newest } else { None }
     }
 
     /// Adds what the search has passed over to a refusal that recommends its result.
@@ -67,24 +67,34 @@ impl KnownSnapshots {
         ) {
             return report;
         }
+
         if let Some(failure) = &self.unseen {
             let why = failure.to_report().message;
             report.because.push(format!("the bucket may have newer backups, but cannot be listed: {why}"));
         }
-        let wanted = config.restore_if_new.as_ref().filter(|_| matches!(refusal, StartRefusal::SnapshotsExist { .. }));
-        let skipped = wanted.and_then(|wanted| wanted.to_restore(self.newest.as_ref(), config.cluster_init).err());
-        report.because.extend(skipped.map(|why| why.to_string()));
+
+        if matches!(refusal, StartRefusal::SnapshotsExist { .. })
+            && let Some(wanted) = &config.restore_if_new
+            && let Err(why) = wanted.to_restore(self.newest.as_ref(), config.cluster_init)
+        {
+            report.because.push(why.to_string());
+        }
         report.because.extend(self.source.iter().map(|source| format!("the newest backup is from {source}")));
-        if let Some(newest) = self.newest.as_ref().filter(|_| config.shared.is_some()) {
+
+        if let Some(newest) = &self.newest
+            && config.shared.is_some()
+        {
             let introduction = format!(
                 "check that datastore-endpoint names the right database. If its data is lost, the newest backup is \
                  {newest}. Restore it on one server only, and then start all servers"
             );
             report = report.with_next(restore_or_create(&introduction, newest, &config.invocation));
         }
+
         if !self.candidates.is_empty() {
             report.because.extend(self.candidates.iter().cloned());
-            let (list, restore) = (config.invocation.action(&["backups"]), config.invocation.restore("NAME"));
+            let list = config.invocation.action(&["backups"]);
+            let restore = config.invocation.restore("NAME");
             let create = config.invocation.server_action(&["--new-cluster"]).when(ActionCondition::LossAccepted);
             let text = format!(
                 "check that the data disk is mounted. There are backups of several timelines, so list them: {list}. \
@@ -93,6 +103,7 @@ impl KnownSnapshots {
             );
             report = report.with_next(Advice::new(text, [list, create]));
         }
+
         report
     }
 }
@@ -129,6 +140,7 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
         Err(failure) => (Some(failure), locator.local_catalog().await.ok()),
     };
     let Some(catalog) = catalog else { return KnownSnapshots { unseen, ..KnownSnapshots::default() } };
+
     let mut histories = catalog.graph.recoverable(&catalog.viewer);
     let mut left = served::load(data).left;
     // An import cannot hide anything of a cluster that was never used.
@@ -140,13 +152,18 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
         }
     }
     histories.retain(|history| catalog.newest(history).is_some() && !left.contains(&history.head.cluster_id));
+
     let newest = histories
         .first()
         .and_then(|history| catalog.advice(history))
         .or_else(|| newest_unplaced(&catalog, &locator.owner, &left));
-    let several = histories.iter().filter(|_| histories.len() > 1);
-    let candidates = several.map(|history| catalog.describe_history(history)).collect();
-    let only = histories.first().filter(|_| histories.len() == 1).and_then(|history| catalog.newest(history));
+
+    let candidates: Vec<String> = if histories.len() > 1 {
+        histories.iter().map(|history| catalog.describe_history(history)).collect()
+    } else {
+        Vec::new()
+    };
+    let only = if let [history] = &histories[..] { catalog.newest(history) } else { None };
     let source = only.map(|newest| catalog.describe_timeline(&newest.point.timeline));
     KnownSnapshots { newest, unseen, candidates, source }
 }
@@ -176,7 +193,8 @@ diagnostic!(HiddenBackups => SnapshotAmbiguous(
 pub async fn check_nothing_is_hidden(config: &Config, data: &DataDir) -> Result<(), AppError> {
     let listed = tokio::time::timeout(S3_TIMEOUT, locator(config, data).catalog()).await;
     let catalog = listed.map_err(|_| StoreTimeout(S3_TIMEOUT))??;
-    let (graph, unused) = (&catalog.graph, Box::pin(unused_clusters(&catalog)).await);
+    let graph = &catalog.graph;
+    let unused = Box::pin(unused_clusters(&catalog)).await;
     if catalog.choice.chosen().is_none_or(|chosen| !unused.contains(&chosen.head.cluster_id)) {
         return Ok(());
     }
@@ -246,25 +264,32 @@ pub async fn other_clusters(config: &Config, data: &DataDir, own: &str) -> Resul
     let listed = tokio::time::timeout(S3_TIMEOUT, locator(config, data).catalog()).await;
     let catalog = listed.map_err(|_| StoreTimeout(S3_TIMEOUT))??;
     catalog.require_all_stores()?;
-    let (graph, mut all) = (&catalog.graph, catalog.graph.histories());
+
+    let graph = &catalog.graph;
+    let mut all = catalog.graph.histories();
     let mut passed = served::load(data).left;
     passed.insert(own.to_owned());
     all.retain(|one| {
         !passed.contains(&one.head.cluster_id) && graph.holds_keys(one) && graph.may_own(&catalog.viewer, one)
     });
+
     let opened = all.iter().filter(|one| graph.opens(one)).flat_map(|history| &history.past);
     let ids: Vec<String> = opened.map(|timeline| timeline.cluster_id.clone()).collect();
     if !ids.is_empty() {
         return Ok(OtherBackups::Opened(ids));
     }
+    if !all.is_empty() {
+        return Ok(OtherBackups::Locked);
+    }
+
     // If signatures are required, the backups of another token are in no history.
     passed.extend(graph.timelines().map(|timeline| timeline.cluster_id.clone()));
     let unplaced = newest_unplaced(&catalog, &SnapshotOwner::named(&config.node_name), &passed);
-    Ok(match unplaced.filter(|_| all.is_empty()) {
-        None if all.is_empty() => OtherBackups::None,
+    Ok(match unplaced {
+        None => OtherBackups::None,
         // Only a manifest gives the revision. Without a manifest, as from RKE2, no token is known to be wrong.
         Some(snapshot) if snapshot.revision.is_none() => OtherBackups::Opened(Vec::new()),
-        _ => OtherBackups::Locked,
+        Some(_) => OtherBackups::Locked,
     })
 }
 

@@ -76,6 +76,7 @@ pub async fn save(
         last_named: 0,
         job: control.clone(),
     };
+
     let facts = client::SourceMemberStatus {
         member_id: known.member_id,
         cluster_id: known.cluster_id,
@@ -83,6 +84,7 @@ pub async fn save(
         db_size: 0,
         alarms: Vec::new(),
     };
+
     let data = data.clone();
     let saved = blocking(move || {
         let save_in = |dir: PathBuf| {
@@ -99,6 +101,7 @@ pub async fn save(
         }
     });
     let (dir, manifest) = saved.await??;
+
     tracing::info!(
         name = manifest.name,
         revision = manifest.revision,

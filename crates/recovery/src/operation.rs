@@ -139,7 +139,8 @@ impl RecoveryOperation<'_> {
                 Err(match self.roll_back() {
                     Ok(()) => ResetError::RolledBack { act, why }.into(),
                     Err(source) => {
-                        let (why, source) = (why.to_string(), source.to_report());
+                        let why = why.to_string();
+                        let source = source.to_report();
                         ResetError::NotRolledBack { act, why, source }.into()
                     }
                 })
@@ -255,17 +256,20 @@ impl RecoveryOperation<'_> {
                     *after = passed.revision;
                 }
             }
+
             faults::point("restore::verified").map_err(system_error("record that the data is verified"))?;
             workspace::check_in_place(self.data, prepared.member)?;
             if self.control.is_cancelled() {
                 return Err(IsolatedEtcdError::Cancelled.into());
             }
+
             if self.id.is_none() {
                 prepared.journal.end_life(None);
             }
             prepared.journal.phase = JournalPhase::Verified;
             prepared.journal.write(self.data)?;
         }
+
         Ok(VerifiedData(prepared))
     }
 
@@ -316,7 +320,8 @@ impl RecoveryOperation<'_> {
             revision::bump_etcd_in_place(self.data, passed.revision, target)?;
         }
         let bumped = self.run_gate(&prepared.journal, expected, Some(target)).await?;
-        let (cluster_id, after) = (prepared.journal.after.cluster_id.clone(), passed.member.revision);
+        let cluster_id = prepared.journal.after.cluster_id.clone();
+        let after = passed.member.revision;
         served::update(self.data, |served| served.note_bump(SkippedRevisions { cluster_id, after, last: target }))?;
         Ok(bumped)
     }
@@ -340,11 +345,13 @@ impl RecoveryOperation<'_> {
             force_new_cluster: false,
             is_gentle: false,
         };
+
         tracing::info!("the new data is in place; verifying it with an isolated etcd");
         let own = ExpectedMember { name: expected.own_name.clone(), peer_url: ListenAddresses::peer_url(self.config) };
         let input = GateInput { own, expected, data: journal.expected.as_ref(), size, bumped_to };
         self.control.report("testing the new data", 0, 0);
         let answer = gate::verify(&isolated_etcd, &self.program, &input, self.control).await?;
+
         tracing::info!(
             healthy_after_ms = answer.took.as_millis(),
             revision = answer.revision,

@@ -20,7 +20,8 @@ const PRELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Reads the prepared etcd database, if there is one. It never fails, because etcd's start is the test of the data.
 pub async fn preload_prepared(data: &DataDir, job: &JobControl) {
-    let (data, job) = (data.clone(), job.clone());
+    let data = data.clone();
+    let job = job.clone();
     let reading = blocking(move || read_database(&data, &job));
     if let Ok(Ok(Err(failure))) = tokio::time::timeout(PRELOAD_TIMEOUT, reading).await {
         tracing::debug!(error = failure.to_report().message, "cannot read the new data into the page cache");
@@ -28,7 +29,8 @@ pub async fn preload_prepared(data: &DataDir, job: &JobControl) {
 }
 
 fn read_database(data: &DataDir, job: &JobControl) -> Result<(), AppError> {
-    let (begun, mut done) = (clock::monotonic(), 0);
+    let begun = clock::monotonic();
+    let mut done = 0;
     let Some(database) = open_database(data)? else { return Ok(()) };
     let read = database.metadata().and_then(|found| {
         for_each_chunk(&database, found.len(), |chunk| {

@@ -111,6 +111,7 @@ pub(crate) async fn retire_for_others(
     let record = record_file::load(data)?;
     let record = record_or_wal_identity(data, record.as_ref()).await?.ok_or_else(nothing)?;
     let own = survey::own_member_lenient(data, &record, true).await?;
+
     let mut servers = survey::other_servers(config, Some(&record));
     servers.extend(survey::former_servers(&record));
     let mut survey = ClusterSurvey::new(config);
@@ -118,11 +119,14 @@ pub(crate) async fn retire_for_others(
     let mut answers = survey.answers();
     answers.retain(|answer| answer.has_quorum && answer.cluster_id != own.cluster_id);
     let Some(there) = answers.first() else { return leave_separate_cluster(config, data, &record, options).await };
+
     let other = DivergedCluster::of(&own, &answers);
     if answers.iter().any(|answer| answer.cluster_id != there.cluster_id) {
-        let (own, invocation) = (own.cluster_id, config.invocation.clone());
+        let own = own.cluster_id;
+        let invocation = config.invocation.clone();
         return Err(ClusterConflict::Separate { own, other, invocation }.into());
     }
+
     let missing = match there.known_until(&own) {
         Some(known) => count_writes_after(data, known).await?,
         None => None,
@@ -131,6 +135,7 @@ pub(crate) async fn retire_for_others(
     if let Some(writes) = missing {
         report.notes.push(format!("this server's data has {} that the cluster does not have", lacking(writes)));
     }
+
     if !options.dry_run {
         let control_urls: Vec<String> =
             survey.urls_in_cluster(&there.cluster_id).iter().map(ToString::to_string).collect();
@@ -138,6 +143,7 @@ pub(crate) async fn retire_for_others(
         let missing = missing.map(|writes| MissingWrites { writes });
         report.old = retire_data(data, &record, joining, RetiredReason::Rejoin, missing)?;
     }
+
     Ok(report)
 }
 
@@ -152,6 +158,7 @@ async fn leave_separate_cluster(
     if record.member_count() > 1 || !data.cluster().exists() {
         return Err(nothing());
     }
+
     let listed = ListedServers::ask(config, "").await;
     let is_unrelated = |server: &&AcceptingServer| record.lives.iter().all(|life| life.cluster_id != server.cluster_id);
     let mut others: Vec<&AcceptingServer> = listed.in_other_cluster(&record.cluster_id).filter(is_unrelated).collect();
@@ -160,6 +167,7 @@ async fn leave_separate_cluster(
         // The other founders cannot create their cluster without this server.
         others.extend(listed.accepting.iter().filter(|server| server.cluster_id.is_empty()));
     }
+
     let Some(first) = others.first() else {
         return Err(listed.failures.into_iter().find(|error| !error.is_temporary()).map_or_else(nothing, Into::into));
     };
@@ -167,6 +175,7 @@ async fn leave_separate_cluster(
     if others.iter().any(|server| server.cluster_id != first.cluster_id) {
         return Err(SeveralClusters(serving).into());
     }
+
     let mut notes = vec!["this server takes that cluster's CAs, so its clients need new certificates".to_owned()];
     if first.cluster_id.is_empty() {
         if !options.intent.is_forced() && !first_start::is_unused(data, !options.dry_run) {
@@ -174,6 +183,7 @@ async fn leave_separate_cluster(
         }
         notes.push("those servers have no cluster yet, so the new cluster has none of this server's data".to_owned());
     }
+
     let old = if options.dry_run { None } else { first_start::leave_cluster(data)? };
     Ok(RecoveryReport { is_rejoin: true, serving, old, notes, ..RecoveryReport::default() })
 }
@@ -236,6 +246,7 @@ pub fn retire_data(
     missing: Option<MissingWrites>,
 ) -> Result<Option<PathBuf>, AppError> {
     quorate_base::durable::remove_file(&data.first_start())?;
+
     let dirs = RecoveryDirs::of(data)?;
     if let (Some(dirs), Some(missing)) = (&dirs, missing) {
         // Mark the data before retiring it, so that it can never be pruned like other retired data.
@@ -250,6 +261,7 @@ pub fn retire_data(
         retired::write_record(&dir, &label)?;
         retired::write_note(&dir, &RetiredNote { reason: Some(reason), ..RetiredNote::default() })?;
     }
+
     let to = dirs.map(|dirs| dirs.retire(clock::unix_seconds(clock::now()))).transpose()?.flatten();
     faults::point("return::retired").map_err(system_error("rejoin the cluster"))?;
     record_file::change(data, |_| {

@@ -122,10 +122,12 @@ fn mark_all_committed(log: &Path) -> Result<ReplayInfo, ReplayError> {
         let path = path.to_path_buf();
         move |source| ReplayError::Read { path, source }
     };
+
     let entries = fs::read_dir(log).map_err(unreadable(log))?;
     let segments =
         entries.flatten().map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "wal"));
     let Some(last) = segments.max() else { return Err(ReplayError::WalMissing(log.to_path_buf())) };
+
     let file = durable::open_read_write(&last)?;
     let end = match WalTail::read(io::BufReader::new(&file)) {
         Ok(end) => end,
@@ -133,13 +135,16 @@ fn mark_all_committed(log: &Path) -> Result<ReplayInfo, ReplayError> {
         Err(error) if error.kind() == ErrorKind::InvalidData => return Ok(ReplayInfo::default()),
         Err(source) => return Err(unreadable(&last)(source)),
     };
+
     let before =
         wal::first_index(&last.file_name().unwrap_or_default().to_string_lossy()).map(|first| first.saturating_sub(1));
     let last_index = end.last_entry.map(|entry| entry.index).or(before);
-    let (Some(state), Some(newest)) = (end.state, last_index) else { return Ok(ReplayInfo::default()) };
+    let Some(state) = end.state else { return Ok(ReplayInfo::default()) };
+    let Some(newest) = last_index else { return Ok(ReplayInfo::default()) };
     if newest <= state.commit {
         return Ok(ReplayInfo::default());
     }
+
     let record = end.append_hard_state(HardState { commit: newest, ..state });
     replace_end(&file, &last, end.at, &record)?;
     Ok(ReplayInfo { uncertain: newest - state.commit })

@@ -91,19 +91,23 @@ pub fn unmark_data_in_use(data: &DataDir) -> Result<(), DirError> {
 pub fn compare(data: &DataDir) -> Result<Vec<(PathBuf, MissingWrites)>, AppError> {
     let Some(present) = record_file::load(data)?.filter(ClusterRecord::was_healthy) else { return Ok(Vec::new()) };
     let own_end = log_end(data)?.map(|end| end.last);
+
     let mut found = Vec::new();
     for (dir, path) in retired_dirs(data) {
         for name in dir.names()? {
             let Some(held) = retired_dir(&dir, &name).map(|(_, held)| held) else { continue };
             let note = read_note(&held).unwrap_or_default();
+
             // If one incarnation of a cluster has diverged, the positions in its two logs cannot be compared.
             let is_incomparable = note.reason == Some(RetiredReason::ClusterWentBack);
             if is_incomparable || note.compared_with.as_ref() == Some(&present.cluster_id) {
                 continue;
             }
+
             // Leave the marker of damaged data unchanged.
             let Ok(member) = open_member_dir(&held) else { continue };
             let Ok(Some(end)) = log_end_of(&member) else { continue };
+
             let cluster_id = &end.identity.cluster_id;
             let life = present.lives.iter().rfind(|life| life.cluster_id == *cluster_id);
             // Each server records its own end of the log for a restore of all servers, but may get another server's
@@ -111,6 +115,7 @@ pub fn compare(data: &DataDir) -> Result<Vec<(PathBuf, MissingWrites)>, AppError
             let epoch = read_record(&held).ok().flatten().map(|record| record.epoch);
             let is_rolled_back = note.reason == Some(RetiredReason::RestoreOfAll)
                 && life.is_some_and(|life| Some(life.epoch) == epoch && life.ended_at > Some(LogPosition::default()));
+
             let counted = match (life.and_then(|life| life.restored), known_until(&present, own_end, cluster_id)) {
                 _ if is_rolled_back => None,
                 (_, Some(known)) => Some(writes_after(&member, known)?),
@@ -124,6 +129,7 @@ pub fn compare(data: &DataDir) -> Result<Vec<(PathBuf, MissingWrites)>, AppError
                 },
                 (None, None) => None,
             };
+
             if let Some(counted) = counted {
                 let before = missing_writes(&held);
                 match counted.map(|writes| MissingWrites { writes }) {
@@ -135,9 +141,11 @@ pub fn compare(data: &DataDir) -> Result<Vec<(PathBuf, MissingWrites)>, AppError
                     }
                 }
             }
+
             write_note(&held, &RetiredNote { compared_with: Some(present.cluster_id.clone()), ..note })?;
         }
     }
+
     Ok(found)
 }
 
@@ -275,7 +283,8 @@ fn list_in_dir(dir: &DirHandle, path: &Path) -> Vec<RetiredData> {
 /// Returns the retired directory that `path` is, or is inside of.
 #[must_use]
 pub fn named(data: &DataDir, path: &Path) -> Option<PathBuf> {
-    let (place, path) = (RecoveryDirs::of(data).ok()??, std::path::absolute(path).ok()?);
+    let place = RecoveryDirs::of(data).ok()??;
+    let path = std::path::absolute(path).ok()?;
     let is_retired = |dir: &&Path| {
         dir.parent() == Some(place.path())
             && dir.file_name().is_some_and(|name| retired_dir(&place.dir, name).is_some())

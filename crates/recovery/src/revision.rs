@@ -53,11 +53,14 @@ pub(super) fn bump_etcd_in_place(data: &DataDir, applied: i64, target: i64) -> R
     let missing = || DirError::Missing(path.clone());
     let snap = data.open_member()?.ok_or_else(missing)?.open_dir("snap")?.ok_or_else(missing)?;
     let file = snap.open_for_update("db")?.ok_or_else(missing)?;
+
     let stored = build::last_revision(&file).map_err(|error| VerifyError::of(error, &path, None))?;
     if stored < applied {
-        let (found, expected) = (stored.to_string(), applied.to_string());
+        let found = stored.to_string();
+        let expected = applied.to_string();
         return Err(GateError::Mismatch { what: "the stored revision", found, expected }.into());
     }
+
     fault_point("bump", "bump the revision of", &path)?;
     let mark = keyspace::revision_key(target).to_vec();
     let bump = || {

@@ -28,6 +28,7 @@ pub fn retire_copies(data: &DataDir) -> Result<Vec<PathBuf>, DirError> {
         let (Some(place), Some(dir)) = (RecoveryDirs::of(data)?, member.open_dir(&name)?) else { continue };
         let verdict = dir.read(VERDICT_FILE, MAX_VERDICT_BYTES)?.and_then(|text| serde_json::from_slice(&text).ok());
         let verdict = verdict.unwrap_or(CopyVerdict::Ahead(0));
+
         let retired_name = place.unused_retired_name(clock::unix_seconds(clock::now()))?;
         if !place.is_inside {
             annotate(&dir, verdict)?;
@@ -40,6 +41,7 @@ pub fn retire_copies(data: &DataDir) -> Result<Vec<PathBuf>, DirError> {
             member.remove_all(&name)?;
             continue;
         }
+
         let path = place.path().join(retired_name);
         let why = match verdict {
             CopyVerdict::Ahead(writes) => format!("it has {} that the database lacks", lacking(writes)),
@@ -51,6 +53,7 @@ pub fn retire_copies(data: &DataDir) -> Result<Vec<PathBuf>, DirError> {
         tracing::warn!(event = "data-set-aside", to = %path.display(), "kept the previous copy of the database, because {why}");
         paths.push(path);
     }
+
     Ok(paths)
 }
 

@@ -56,7 +56,8 @@ impl SnapshotInput {
     }
 
     fn keep(&mut self, file: SnapshotFile, verified: OnceLock<VerifiedSnapshot>) -> Arc<SourceSnapshot> {
-        let (hashes, is_temporary) = (self.hashes, self.is_temporary);
+        let hashes = self.hashes;
+        let is_temporary = self.is_temporary;
         let source = SourceSnapshot { file, is_temporary, hashes, verified, values: OnceCell::new() };
         self.open.insert(Arc::new(source)).clone()
     }
@@ -96,7 +97,9 @@ impl SourceSnapshot {
 
     /// Predicts whether a build in `dir` will move the database instead of copying it.
     pub(crate) fn will_move_to(&self, dir: &Path) -> bool {
-        let (Ok(database), Ok(target)) = (self.file.database.metadata(), dir.metadata()) else { return false };
+        let Ok(database) = self.file.database.metadata() else { return false };
+        let Ok(target) = dir.metadata() else { return false };
+
         let mount_point = |path| host::disk::mount_of(path).map(|mount| mount.point);
         // A link cannot cross bind mounts, and NFS cannot link the unnamed file that a snapshot is unpacked into.
         let can_link = database.dev() == target.dev()

@@ -29,7 +29,8 @@ impl RecoveryOperation<'_> {
             Some(snapshot) => snapshot.file.database_size,
             None => replay::size(self.data),
         };
-        let (needed, free) = (copied + RESERVED_FREE_BYTES, host::free_bytes(dir).unwrap_or(u64::MAX));
+        let needed = copied + RESERVED_FREE_BYTES;
+        let free = host::free_bytes(dir).unwrap_or(u64::MAX);
         if free < needed {
             Err(ResetError::Space { needed, free, dir: dir.to_path_buf() }.into())
         } else {

@@ -155,9 +155,12 @@ impl RecoveryOperation<'_> {
         before: Option<&ClusterRecord>,
         snapshot: Option<&Arc<SourceSnapshot>>,
     ) -> Result<Vec<Incarnation>, AppError> {
-        if let (None, Some(snapshot)) = (before.filter(|_| !self.options.replaces_unused), snapshot) {
+        if let Some(snapshot) = snapshot
+            && (before.is_none() || self.options.replaces_unused)
+        {
             return read_incarnations(snapshot).await;
         }
+
         // Record how far the current WAL reaches. The data that an undo brings back contains nothing from that WAL.
         // An unreadable WAL is ignored, because it must not prevent a restore.
         let ended_at = if self.options.action.is_undo() {
@@ -181,8 +184,13 @@ impl RecoveryOperation<'_> {
         let is_latest =
             intent.selection == BackupSelection::LatestSnapshot && intent.entrance != RestoreEntrance::Rehearsal;
         let is_recovery = self.options.intent.wants_newest() || (is_latest && has_lost_data());
-        let Some(point) = self.provenance.point.as_ref().filter(|_| is_recovery) else { return };
-        let (auth_revision, keys) = (built.inspection.auth_revision, built.inspection.keys + built.dropped.keys);
+        if !is_recovery {
+            return;
+        }
+
+        let Some(point) = &self.provenance.point else { return };
+        let auth_revision = built.inspection.auth_revision;
+        let keys = built.inspection.keys + built.dropped.keys;
         end_with_backup(
             lives,
             &point.timeline.cluster_id,
@@ -225,10 +233,12 @@ impl RecoveryOperation<'_> {
             seen: Some(now),
             ..ServerRecord::default()
         };
+
         let own = spec.membership.named(&spec.name);
         let servers: Vec<ServerRecord> = spec.membership.members.iter().map(server).collect();
         let mut former_servers = before.map(ClusterRecord::servers_left_behind).unwrap_or_default();
         former_servers.retain(|url| !servers.iter().any(|server| server.control_url.as_ref() == Some(url)));
+
         ClusterRecord {
             most_members: None,
             cluster_id: format!("{:x}", spec.membership.cluster_id),
@@ -263,7 +273,9 @@ impl RecoveryOperation<'_> {
         work: &StageDir,
         spec: &DataDirSpec,
     ) -> Result<BuiltDataDir, AppError> {
-        let (dir, spec, control) = (work.through(StageDir::BUILT), spec.clone(), self.control.clone());
+        let dir = work.through(StageDir::BUILT);
+        let spec = spec.clone();
+        let control = self.control.clone();
         let mut progress = control.step_reporter("building the new data");
         let built = blocking(move || build::build_from_source(&snapshot, &dir, &spec, &control, &mut progress));
         Ok(built.await??)
@@ -276,7 +288,9 @@ impl RecoveryOperation<'_> {
         spec: &DataDirSpec,
         member: DirHandle,
     ) -> Result<BuiltDataDir, AppError> {
-        let (data, dir, spec) = (self.data.clone(), work.through(StageDir::BUILT), spec.clone());
+        let data = self.data.clone();
+        let dir = work.through(StageDir::BUILT);
+        let spec = spec.clone();
         let built = blocking(move || {
             datastore::write_database(&data, &member, &build::place(&dir)?)?;
             Ok::<_, AppError>(build::build_in_place(&dir, &spec)?)
@@ -295,15 +309,18 @@ impl RecoveryOperation<'_> {
         if self.data.datastore().is_some_and(|found| !found.is_etcd()) {
             return self.build_from_sqlite(work, spec, member).await;
         }
+
         let copy = work.through(REPLAY_DIR).join(DataDir::MEMBER_NAME);
         let mut progress = self.control.step_reporter("copying the current data");
         let kept = blocking(move || replay::copy(&member, &copy, &mut progress)).await??;
         if kept.uncertain > 0 {
             report.notes.push(replay::KEPT_WRITES_NOTE.to_owned());
         }
+
         let bytes = replay::size_of(&work.enter(&[REPLAY_DIR, DataDir::MEMBER_NAME])?);
         self.data.chown_to_etcd_user(&work.enter(&[REPLAY_DIR])?)?;
-        let (trust, dir) = (isolated_etcd::trust(&self.data.restore()), work.path(REPLAY_DIR));
+        let trust = isolated_etcd::trust(&self.data.restore());
+        let dir = work.path(REPLAY_DIR);
         let isolated_etcd = IsolatedEtcd {
             config: self.config,
             data: self.data,
@@ -316,6 +333,7 @@ impl RecoveryOperation<'_> {
         };
         tracing::info!("replaying this member's write-ahead log on a copy of the data");
         replay::run(&isolated_etcd, self.source.as_ref().unwrap_or(&self.program), bytes, self.control).await?;
+
         let built = work.dir.make_dir(StageDir::BUILT, PRIVATE_DIR_MODE)?;
         build::take_database(&work.enter(&[REPLAY_DIR])?, &built)?;
         work.dir.remove_all(REPLAY_DIR)?;

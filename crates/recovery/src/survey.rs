@@ -204,7 +204,8 @@ impl ClusterSurvey {
         request: &SurveyRequest,
         is_decisive: impl Fn(&SurveyAnswer) -> bool,
     ) {
-        let (mut asked, limit) = (FuturesUnordered::new(), RESPONSE_TIMEOUT + self.extension);
+        let mut asked = FuturesUnordered::new();
+        let limit = RESPONSE_TIMEOUT + self.extension;
         for url in urls.iter().chain(former).filter(|url| !self.heard.contains_key(url)).cloned() {
             let is_probably_gone = !urls.contains(&url) || self.unreachable.contains(&url);
             asked.push(async move {
@@ -215,6 +216,7 @@ impl ClusterSurvey {
                 (url, answer.ok())
             });
         }
+
         while let Some((url, answer)) = asked.next().await {
             match answer {
                 None => {

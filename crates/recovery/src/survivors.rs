@@ -98,9 +98,11 @@ async fn ask(
     if urls.is_empty() && former.is_empty() {
         return Ok(result);
     }
+
     let cluster_id = backup.position.cluster_id.unwrap_or(&record.cluster_id);
     let request =
         SurveyRequest { member_id: record.member_id.clone(), cluster_id: cluster_id.to_owned(), with_last_entry: true };
+
     // This server's CAs may be newer than the backup's CAs, be damaged, or belong to another cluster.
     let own_cas = CaBundle::load(data).ok().filter(|own| backup.cas.is_none_or(|cas| cas.server != own.server));
     let own_tls = own_cas.and_then(|cas| ClientTls::temporary_launcher(&cas, data).ok());
@@ -109,18 +111,22 @@ async fn ask(
         && record.cluster_id != cluster_id
         && !record.lives.iter().any(|life| life.cluster_id == cluster_id);
     result.has_credentials = backup_tls.is_some() || (own_tls.is_some() && !is_foreign);
+
     for tls in own_tls.into_iter().chain(backup_tls) {
-        let (credentials, mut survey) = (ControlCredentials::Launcher(tls), ClusterSurvey::new(config));
+        let credentials = ControlCredentials::Launcher(tls);
+        let mut survey = ClusterSurvey::new(config);
         survey.query_with(&credentials, urls, &former, &request, |_| false).await;
         if survey.is_incomplete {
             survey.query_with(&credentials, urls, &former, &request, |_| false).await;
         }
+
         let answer_at = |url: &ServerUrl| Some((url.to_string(), survey.answer_at(url)?.clone()));
         result.answers.extend(urls.iter().chain(&former).filter_map(answer_at));
         if let Some(RemoteError::CasReplaced { url }) = survey.newer_cas {
             result.rejected_by = Some(url);
         }
     }
+
     Ok(result)
 }
 
@@ -136,6 +142,7 @@ fn second_cluster_note(
         |url: &ServerUrl| record.other_control_urls().any(|known| known.parse().ok().as_ref() == Some(url));
     let unknown: Vec<String> =
         urls.iter().filter(|url| result.is_silent(url) && !is_recorded(url)).map(ToString::to_string).collect();
+
     let finding = if let Some(url) = result.rejected_by.as_ref().filter(|url| result.is_silent(url)) {
         format!("{url} is running with newer CAs than the backup. If it has a quorum")
     } else if !unknown.is_empty() && !result.has_credentials {
@@ -186,20 +193,24 @@ pub async fn check(config: &Config, backup: RestoredData<'_>, excluded: &[String
     if is_database_in_use && !backup.is_newest {
         return Ok(Vec::new());
     }
+
     let record = record_file::load(data)?.unwrap_or_default();
     let mut urls = survey::other_servers(config, Some(&record));
     urls.extend(backup.servers.iter().map(|server| &server.control_url).filter(|url| !config.is_own(url)).cloned());
     urls.sort();
     urls.dedup();
+
     let result = ask(config, data, &record, backup, &urls).await?;
     if let Some(url) = result.rejected_by.as_ref().filter(|url| backup.is_newest && result.is_silent(url)) {
         return Err(NewerCas(url.clone()).into());
     }
+
     let mut notes = Vec::from_iter(if is_shared {
         unknown_copies_note(config, &record, backup.servers, &result)
     } else {
         second_cluster_note(config, &record, &urls, &result)
     });
+
     let mut answers = result.answers;
     // A load balancer's URL can lead back to this server.
     answers.retain(|(_, answer)| answer.member_name.is_empty() || answer.member_name != record.member_name);
@@ -231,6 +242,7 @@ impl RecoveryOperation<'_> {
         if !self.options.intent.stops_at(RestoreObstacle::SecondCluster) {
             return Ok(Vec::new());
         }
+
         let servers = published_servers(snapshot).await?;
         let cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.as_str());
         let backup = RestoredData {
@@ -240,6 +252,7 @@ impl RecoveryOperation<'_> {
             cas: cas.of_snapshot.as_ref(),
             servers: &servers,
         };
+
         Box::pin(check(self.config, backup, &self.options.excluded)).await.map_err(|failure| {
             // Only `quorate restore` has the flags that the refusals suggest.
             if self.options.intent.is_planned() || failure.exit() != AppExitCode::Refused {

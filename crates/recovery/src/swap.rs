@@ -67,7 +67,9 @@ pub fn swap_in(data: &DataDir, journal: &RecoveryJournal) -> Result<(), SwapErro
         return Ok(());
     }
     let StagedLocation { parent, name } = staged.ok_or_else(|| DirError::Replaced(journal.staged.clone()))?;
-    if let Some(old) = held.old.as_ref().filter(|_| !found.old_is_aside) {
+    if let Some(old) = &held.old
+        && !found.old_is_aside
+    {
         fault_point("old_aside", SWAP_ACTION, &journal.current)?;
         held.place.rename(&held.current, &held.place, old)?;
     }
@@ -99,11 +101,13 @@ fn swap_back(data: &DataDir, journal: &RecoveryJournal) -> Result<SwapRecovery, 
     let held = SwappedDirs::of(data, journal)?;
     let found = inspect(journal, &held)?;
     let recovery = recover(found);
+
     if recovery == SwapRecovery::Back {
         if found.has_current {
             if found.is_staged {
                 return Err(SwapError::PathInTheWay { path: journal.current.clone(), act: journal.kind.word() });
             }
+
             fault_point("new_back", SWAP_ACTION, &journal.current)?;
             match held.staged() {
                 Ok(Some(StagedLocation { parent, name })) => held.place.rename(&held.current, &parent, name)?,
@@ -116,11 +120,13 @@ fn swap_back(data: &DataDir, journal: &RecoveryJournal) -> Result<SwapRecovery, 
                 Err(error) => return Err(error.into()),
             }
         }
+
         if let Some(old) = &held.old {
             fault_point("old_back", SWAP_ACTION, &journal.current)?;
             held.place.rename(old, &held.place, &held.current)?;
         }
     }
+
     Ok(recovery)
 }
 
@@ -142,11 +148,14 @@ pub fn resume(data: &DataDir) -> Result<(), AppError> {
         }
         return Ok(());
     };
+
     if journal.operation.is_some() {
         // The servers decide this together (see `vote`).
         return Ok(());
     }
-    let (act, begun) = (journal.kind.word(), journal.started.clone());
+
+    let act = journal.kind.word();
+    let begun = journal.started.clone();
     match on_interruption(journal.phase) {
         InterruptionAction::Finish => {
             tracing::warn!(
@@ -177,6 +186,7 @@ pub fn resume(data: &DataDir) -> Result<(), AppError> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -204,6 +214,7 @@ pub(crate) fn roll_back(data: &DataDir, journal: &mut RecoveryJournal) -> Result
 pub(crate) fn commit(data: &DataDir, journal: &mut RecoveryJournal) -> Result<(), SwapError> {
     let work = journal.work.clone();
     let step = |name: &str| fault_point(name, "finish the operation in", &work);
+
     if journal.phase != JournalPhase::Committed {
         step("committed")?;
         // The previous WAL is final by now, because even a restore of all servers has stopped etcd. An undo skips this,
@@ -214,6 +225,7 @@ pub(crate) fn commit(data: &DataDir, journal: &mut RecoveryJournal) -> Result<()
         journal.phase = JournalPhase::Committed;
         journal.write(data)?;
     }
+
     step("label")?;
     if let Some(retired) = workspace::old(data, journal)? {
         if let Some(before) = &journal.before {
@@ -233,19 +245,24 @@ pub(crate) fn commit(data: &DataDir, journal: &mut RecoveryJournal) -> Result<()
             log_failure!(warn, ErrorReport::of(&error), "cannot count the writes that exist only in the replaced data");
         }
     }
+
     if journal.kind == OperationKind::Undo {
         retired::unmark_data_in_use(data)?;
     }
+
     step("name")?;
     if !journal.after.member_name.is_empty() {
         let etcd = data.open_etcd()?.ok_or_else(|| DirError::Replaced(data.etcd()))?;
         etcd.write_if_changed(DataDir::NAME_NAME, journal.after.member_name.as_bytes(), PRIVATE_FILE_MODE)?;
     }
+
     step("remember")?;
     durable::remove_file(&data.first_start())?;
     quorate_etcd::cluster::record_file::write(data, &journal.after)?;
+
     step("identity")?;
     install_staged_identity(data)?;
+
     step("token")?;
     let token = staged_token(data);
     if token.exists() {
@@ -253,12 +270,14 @@ pub(crate) fn commit(data: &DataDir, journal: &mut RecoveryJournal) -> Result<()
         durable::remove_file(&data.token_state())?;
         durable::rename(&token, &data.token())?;
     }
+
     step("flag")?;
     if journal.kind == OperationKind::Undo {
         durable::remove_file(&data.reset_flag())?;
     } else {
         durable::write_file(&data.reset_flag(), b"", PRIVATE_FILE_MODE)?;
     }
+
     clean_up(data)
 }
 
@@ -297,7 +316,8 @@ pub(super) fn discard_staged_identity(data: &DataDir) -> Result<(), WriteError> 
 /// Replaces the server's certificates with the staged certificates, and keeps the previous directory next to them. It
 /// does nothing if no certificates are staged, and is safe to call again.
 fn install_staged_identity(data: &DataDir) -> Result<(), WriteError> {
-    let (staged, tls) = (staged_identity(data).tls(), data.tls());
+    let staged = staged_identity(data).tls();
+    let tls = data.tls();
     if !staged.exists() {
         return Ok(());
     }

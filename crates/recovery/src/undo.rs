@@ -49,12 +49,14 @@ impl RecoveryOperation<'_> {
         let (aside, held) = retired::find(data, wanted)?.ok_or_else(|| self.no_such_data(wanted))?;
         paths.staged.clone_from(&aside.path);
         paths.work = data.restore();
+
         let before = quorate_etcd::cluster::record_file::load(data)?;
         let epoch = before.as_ref().map_or(1, |cluster| cluster.epoch + 1);
         let labelled = retired::read_record(&held.dir)?;
         let member = held.member()?;
         let missing = || DirError::Replaced(member.path().to_path_buf());
         let database = datastore::etcd_database(self.data, &member)?.ok_or_else(missing)?;
+
         let last = labelled.as_ref().and_then(|cluster| cluster.etcd_version);
         // The data returns with its own version of etcd, even if the server has been upgraded since.
         let wanted = self.config.etcd.version.or(last.max(database_version(&database)));
@@ -62,7 +64,9 @@ impl RecoveryOperation<'_> {
         if let Some(last) = last {
             etcd_version::check(last, self.program.version, &DataVersionFacts::default())?;
         }
+
         let (size, inspection) = self.verify_retired_database(database, member.path().join("snap/db")).await?;
+
         let mut notes = Vec::new();
         let mut bump = self.revision_bump(OperationKind::Undo, inspection.revision, &mut notes)?;
         // A member of a larger etcd cluster must keep the same revisions as the other members.
@@ -72,23 +76,28 @@ impl RecoveryOperation<'_> {
             bump = RevisionBump::NONE;
             notes.push(RESTART_WATCHERS_WARNING.into());
         }
+
+        let old = if retired::is_in_use(self.data) { paths.old.clone() } else { None };
+        let bumped = bump.apply(inspection.revision)?;
         let report = RecoveryReport {
             kind: Some(OperationKind::Undo),
             notes,
             from: Some(aside.path.clone()),
-            old: paths.old.clone().filter(|_| retired::is_in_use(self.data)),
+            old,
             members_before: labelled.as_ref().map_or(0, ClusterRecord::member_count),
             returns_to: labelled.as_ref().map(|labelled| labelled.cluster_id.clone()),
             size,
-            revision: Some((inspection.revision, bump.apply(inspection.revision)?)).filter(|_| !bump.is_none()),
+            revision: if bump.is_none() { None } else { Some((inspection.revision, bumped)) },
             has_kubernetes_keys: inspection.has_kubernetes_keys,
             ..RecoveryReport::default()
         };
+
         let labelled = labelled.unwrap_or_default();
         // The returning data starts an incarnation that is later than the incarnation being undone.
         let lives = incarnations_after_undo(&labelled, before.as_ref());
         let former_servers = before.as_ref().map(ClusterRecord::servers_left_behind).unwrap_or_default();
         let after = ClusterRecord { epoch, lives, former_servers, ..labelled };
+
         let mut journal = RecoveryJournal::begin(OperationKind::Undo, clock::rfc3339(clock::now()), paths, after);
         journal.before = before;
         Ok(PreparedData { journal, report, member: member.id()?, pending_bump: bump })

@@ -237,6 +237,7 @@ pub fn reconcile(data: &DataDir) -> Result<Option<RecoveryJournal>, AppError> {
     let Some(mut journal) = RecoveryJournal::read(data)?.filter(|journal| journal.operation.is_some()) else {
         return Ok(None);
     };
+
     let record = VoteRecord::read(data)?.filter(|record| Some(&record.operation) == journal.operation.as_ref());
     let Some(record) = record else {
         // The server was interrupted before it took part in the vote, or the record was removed. If the other servers
@@ -248,6 +249,7 @@ pub fn reconcile(data: &DataDir) -> Result<Option<RecoveryJournal>, AppError> {
         }
         return Ok(None);
     };
+
     match record.voter.decided {
         Some(RestoreDecision::Commit) => {
             swap_in(data, &mut journal)?;
@@ -285,7 +287,8 @@ pub(crate) fn clear_for_reset(data: &DataDir, is_forced: bool) -> Result<(), App
     }
     if record.voter.decided.is_none() {
         if !is_forced {
-            let (operation, nodes) = (record.operation, record.participants.into_keys().collect());
+            let operation = record.operation;
+            let nodes = record.participants.into_keys().collect();
             return Err(OperationUndecided { operation, nodes }.into());
         }
         // Without the record, this server cannot vote again, so it cannot help the other servers reach two different

@@ -44,6 +44,7 @@ impl RecoveryDirs {
             |dir: &DirHandle, name: &str| dir.stat(name).map(|found| found.is_some_and(|found| found.is_symlink()));
         let etcd_is_link = is_link(&db, DataDir::ETCD_NAME)?;
         let Some(etcd) = db.open_dir(DataDir::ETCD_NAME)? else { return Ok(Some(whole(db))) };
+
         if data.follows_member_link()
             && is_link(&etcd, DataDir::MEMBER_NAME)?
             && let Some(member) = data.member_of(&etcd)?
@@ -52,9 +53,11 @@ impl RecoveryDirs {
             let (Some(above), Some(name)) = (real.parent(), real.file_name()) else {
                 return Err(DirError::Replaced(data.etcd_member()));
             };
-            let (dir, name) = (DirHandle::open(above)?, name.to_os_string());
+            let dir = DirHandle::open(above)?;
+            let name = name.to_os_string();
             return Ok(Some(Self { dir, name, is_inside: true, path: above.to_path_buf() }));
         }
+
         if !etcd_is_link && !host::is_mount_point(&data.etcd()) {
             return Ok(Some(whole(db)));
         }

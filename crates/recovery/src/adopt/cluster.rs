@@ -39,12 +39,14 @@ pub(super) async fn connect(
         };
         config.endpoints.extend(client_urls(&running.flags)?.into_iter().map(reachable));
     }
+
     let first = |keys: &[&str]| keys.iter().find_map(|key| running.file(key));
     config.ca_file = config.ca_file.or_else(|| first(&["trusted-ca-file", "cert-file"]));
     if config.cert_file.is_none() && running.flags.get("trusted-ca-file").is_some() {
-        (config.cert_file, config.key_file) =
-            (first(&["client-cert-file", "cert-file"]), first(&["client-key-file", "key-file"]));
+        config.cert_file = first(&["client-cert-file", "cert-file"]);
+        config.key_file = first(&["client-key-file", "key-file"]);
     }
+
     let etcd = ExternalEtcd::new(config);
     etcd.check_files()?;
     let source = first_serving(&etcd, &etcd.config.endpoints).await?;
@@ -52,6 +54,7 @@ pub(super) async fn connect(
         let why = format!("{} belongs to another cluster than the etcd on this host", source.url);
         return Err(AdoptionRefusal::new(why, "remove --endpoints and ETCDCTL_ENDPOINTS").into());
     }
+
     Ok((etcd, source))
 }
 
@@ -103,11 +106,13 @@ pub(super) async fn observe(
             Err(_) if listed.client_urls.is_empty() => Err("it has never started".to_owned()),
             Err(failure) => Err(failure.to_string()),
         };
+
         let mut peer_failure = None;
         if let Some(url) = listed.peer_urls.first().filter(|url| url.starts_with("https://") && found.is_ok()) {
             peer_failure =
                 peer::probe_etcd(trial, url).await.err().map(|why| ErrorReport::of(&why).message_with_causes());
         }
+
         let mut member = ObservedMember {
             node: None,
             mark: None,
@@ -120,6 +125,7 @@ pub(super) async fn observe(
         read_marks(&mut member, &mut client.clone()).await?;
         Ok(member)
     };
+
     join_all(listed.into_iter().map(observe)).await.into_iter().collect()
 }
 
@@ -159,7 +165,8 @@ pub(super) async fn hashes(members: &[ObservedMember], launcher: &ExternalEtcd) 
     let revisions = join_all(members.iter().map(probe)).await.into_iter().flatten();
     let revision = revisions.map(|source| source.status.report.revision).max().unwrap_or(0);
     let hash = async |member: &ObservedMember| {
-        let (name, source) = (member.name().to_owned(), probe(member).await.ok()?);
+        let name = member.name().to_owned();
+        let source = probe(member).await.ok()?;
         // After a linearizable read, only a member that has lost writes is below that revision.
         if source.status.report.revision < revision {
             return Some(MemberHash { name, hash: None, compact_revision: 0 });

@@ -108,7 +108,8 @@ pub(super) fn take(data: &DataDir, previous: &DirHandle) -> Result<(), AppError>
 
 /// Puts staged data into `server/db/etcd`, and records that the member is adopted.
 pub(super) fn keep(data: &DataDir, record: &AdoptionRecord, user: Option<&host::SystemUser>) -> Result<(), AppError> {
-    let (db, place) = (DirHandle::open(&data.db())?, locate(data)?);
+    let db = DirHandle::open(&data.db())?;
+    let place = locate(data)?;
     let member = open_own(data)?.ok_or_else(|| DirError::Missing(data.etcd_member()))?;
     if place == DataPlace::Staged {
         let (uid, gid) = user.map_or_else(host::own_ids, |user| (user.uid, user.gid));

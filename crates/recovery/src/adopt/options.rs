@@ -60,9 +60,11 @@ pub(super) async fn find_etcd(
 ) -> Result<(InstalledEtcd, Option<KeptSetting>), AppError> {
     let find = async |binary| {
         let etcd = EtcdConfig { binary, args: Vec::new(), ..config.etcd.clone() };
-        let (config, data) = (Config { etcd, ..config.clone() }, config.data());
+        let data = config.data();
+        let config = Config { etcd, ..config.clone() };
         binary::find_installed(&config, &data).await?.for_data(&config, &data, Some(version)).await
     };
+
     let minor = version.minor_text();
     match find(config.etcd.binary.clone()).await {
         Ok(etcd) if etcd.version.first_of_minor() == version.first_of_minor() => return Ok((etcd, None)),
@@ -74,6 +76,7 @@ pub(super) async fn find_etcd(
         Ok(_) | Err(BinaryError::NotFound(_) | BinaryError::NoneYet) => {}
         Err(error) => return Err(error.into()),
     }
+
     let Some(path) = running.executable() else {
         let why = format!("the cluster runs etcd {minor}, which quorate does not include");
         let next = format!("install etcd {minor} on this host, and set etcd-binary to its path");
@@ -100,6 +103,7 @@ pub(super) fn check_access(
         let why = "root-password-file would enable authentication, which would lock out etcd's current clients";
         return Err(AdoptionRefusal::new(why, "remove root-password-file until the last member is adopted"));
     }
+
     let kept = settings.iter().filter(|one| one.option == ClientAccess::Open.option());
     let kept: Vec<ClientUrl> = kept.filter_map(|one| ClientUrl::parse(&one.value, ClientAccess::Open).ok()).collect();
     let password = config.token.as_ref().and_then(|token| quorate_pki::token::password_in(token).ok());
@@ -110,6 +114,7 @@ pub(super) fn check_access(
             "use the same strong token on every host. To generate it: openssl rand -hex 16",
         ));
     }
+
     let added = config.client_urls.iter().filter(|url| !kept.iter().any(|kept| adopted::is_same_listener(kept, url)));
     let warning = |url: &ClientUrl| {
         let message = format!("{} also lets clients without a certificate connect at {url}", url.access.option());

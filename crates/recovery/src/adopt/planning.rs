@@ -101,7 +101,8 @@ diagnostic!(NoToken => TokenRequired(
 pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, AppError>> {
     Box::pin(async move {
         let base = options::load(&request.given, &[])?;
-        let (config, data) = (&base.0, base.0.data());
+        let config = &base.0;
+        let data = base.0.data();
         check_server(config, &data)?;
         let password = quorate_pki::token::password_in(config.token.as_ref().ok_or(NoToken)?)?;
         let running = RunningEtcd::find(config, base.1.is_set(&quorate_config::options::NODE_IP))?;
@@ -249,6 +250,7 @@ async fn keep_member(
     for EtcdUrl { host, .. } in cluster::parse_urls(&[own.peer_urls.as_slice(), &own.client_urls].concat()) {
         addresses.insert(host.clone(), cluster::resolve(&host).await);
     }
+
     // etcd ignores unknown variables and unknown keys in its file, but rejects unknown flags.
     let mut passed_on = Vec::new();
     for (key, value) in running.flags.iter().filter(|(key, _)| reserved_flag_hint(key).is_none()) {
@@ -256,6 +258,7 @@ async fn keep_member(
             passed_on.push(key);
         }
     }
+
     let mut certificate_names: Vec<String> = [running.read("cert-file")?, running.read("peer-cert-file")?]
         .iter()
         .flat_map(|pem| certificate_names(pem))
@@ -265,6 +268,7 @@ async fn keep_member(
         let sources = cluster::resolve(&url.host).await.into_iter().filter_map(host::source_address);
         certificate_names.extend(sources.map(|address| address.to_string()));
     }
+
     let facts = MemberFacts {
         listed: own.clone(),
         addresses,

@@ -50,7 +50,9 @@ impl PlannedAdoption {
         progress: impl FnMut(u64, u64) + Send + 'a,
     ) -> BoxFuture<'a, Result<Option<PathBuf>, AppError>> {
         Box::pin(async move {
-            let (config, data, identity) = (&self.config, &self.config.data(), &self.running.identity);
+            let config = &self.config;
+            let data = &self.config.data();
+            let identity = &self.running.identity;
             let _lock = lock_data(config, data, stop_timeout()).await?;
             check_server(config, data)?;
             data::check_exchange(data, &self.running.data_dir)?;
@@ -114,6 +116,7 @@ impl PlannedAdoption {
                 ..ServerRecord::default()
             }
         };
+
         let before = record_file::load(data)?.unwrap_or_default();
         let mut record = ClusterRecord {
             cluster_id: identity.cluster_id.clone(),
@@ -126,11 +129,13 @@ impl PlannedAdoption {
         };
         record.update_servers(self.members.iter().map(server), clock::unix_seconds(clock::now()));
         record_file::write(data, &record)?;
+
         // A server that was started by mistake had decided to create a cluster before it found its ports in use.
         if data.first_start().exists() {
             served::update(data, ServedTimelines::forget_data)?;
             durable::remove_file(&data.first_start())?;
         }
+
         // The name file of an earlier adoption may differ, because etcd's own configuration decides the name.
         data.open_etcd()?.iter().try_for_each(|etcd| etcd.remove_file(DataDir::NAME_NAME).map(drop))?;
         Ok(())
@@ -208,6 +213,7 @@ impl PlannedAdoption {
             live: None,
             job: job.clone(),
         };
+
         let facts = source.facts();
         let manifest = quorate_snapshot::save::save(&request, &mut source.client, &facts, progress).await?;
         Ok(request.dir.join(manifest.name))

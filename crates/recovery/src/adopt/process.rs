@@ -60,7 +60,8 @@ fn require_loaded(pid: i32, path: &str) -> Result<(), AdoptionRefusal> {
 impl RunningEtcd {
     /// Finds the process that listens on the peer port. Unless `node-ip` is set, it may listen on any address.
     pub(super) fn find(config: &Config, is_address_set: bool) -> Result<Self, AppError> {
-        let (own, port) = (SocketAddr::new(config.node_ip(), config.etcd.peer_port), config.etcd.peer_port);
+        let own = SocketAddr::new(config.node_ip(), config.etcd.peer_port);
+        let port = config.etcd.peer_port;
         let anywhere = || if is_address_set { None } else { host::listener_on((Ipv4Addr::UNSPECIFIED, port).into()) };
         let Some(pid) = host::listener_on(own).or_else(anywhere) else {
             let place = if is_address_set { own.to_string() } else { format!("port {port}") };
@@ -68,6 +69,7 @@ impl RunningEtcd {
                         and etcd-peer-port to match it";
             return Err(AdoptionRefusal::new(format!("no etcd is listening for peers on {place}"), next).into());
         };
+
         let arguments = host::process_arguments(pid);
         let mut flags = EtcdFlags::of_process(arguments.get(1..).unwrap_or_default(), &host::process_environment(pid));
         if let FlagSource::File(path) = flags.source.clone() {
@@ -77,23 +79,32 @@ impl RunningEtcd {
             let unreadable = |why| AdoptionRefusal::new(format!("cannot parse {path}: {why}"), "correct the file");
             flags = EtcdFlags::of_file(&path, values.map_err(unreadable)?);
         }
-        let (dir, process) = (flags.data_dir(), host::describe_process(pid));
+
+        let dir = flags.data_dir();
+        let process = host::describe_process(pid);
         let is_etcd = host::program_name(pid).is_some_and(|name| name.starts_with("etcd"));
         if !is_etcd || dir.contains("/rancher/") || dir.trim_end_matches('/').ends_with("server/db/etcd") {
             let why = format!("{process} is not a plain etcd. k3s, RKE2, RKE1 and quorate manage their own members");
             return Err(AdoptionRefusal::new(why, USE_SNAPSHOT).into());
         }
+
         let Some(data_dir) = on_host(pid, &dir) else {
             let why = format!("the data of {process} is in a volume that this host does not have at {dir}");
             let next = format!("mount the data at the same path in the container. For a StatefulSet, {USE_SNAPSHOT}");
             return Err(AdoptionRefusal::new(why, next).into());
         };
+
         let member = data::open_member(&DirHandle::open_untrusted(&data_dir)?)?;
-        let Some(identity) = member.as_ref().and_then(log_identity_of).filter(|_| is_one_tree(&data_dir)) else {
-            let why = format!("{} is not a plain directory with both snap and wal", data_dir.join("member").display());
-            let next = "move the database and the write-ahead log into that directory, without links or mounts";
-            return Err(AdoptionRefusal::new(why, next).into());
+        let identity = match member.as_ref().and_then(log_identity_of) {
+            Some(identity) if is_one_tree(&data_dir) => identity,
+            _ => {
+                let member_dir = data_dir.join("member");
+                let why = format!("{} is not a plain directory with both snap and wal", member_dir.display());
+                let next = "move the database and the write-ahead log into that directory, without links or mounts";
+                return Err(AdoptionRefusal::new(why, next).into());
+            }
         };
+
         let database = data_dir.join("member/snap/db");
         let owner = std::fs::metadata(&database).on("stat", &database)?;
         Ok(Self { pid, flags, identity, data_dir, uid: owner.uid(), gid: owner.gid() })

@@ -99,7 +99,10 @@ pub fn check_start(config: &Config, data: &DataDir) -> Result<Option<(AdoptionRe
 pub async fn take_over(config: &Config, data: &DataDir) -> Result<(), AppError> {
     let Some((record, step)) = check_start(config, data)? else { return Ok(()) };
     let locked = if step == TakeoverStep::Take { Some(wait_for_previous_etcd(&record).await?) } else { None };
-    let (data, user, from) = (data.clone(), config.etcd.user.clone(), record.data_dir.clone());
+
+    let data = data.clone();
+    let user = config.etcd.user.clone();
+    let from = record.data_dir.clone();
     blocking(move || {
         if let Some((previous, _lock)) = &locked {
             data::take(&data, previous)?;
@@ -113,7 +116,8 @@ pub async fn take_over(config: &Config, data: &DataDir) -> Result<(), AppError> 
 
 /// Returns the previous service's data directory, and the lock that keeps its etcd from starting.
 async fn wait_for_previous_etcd(record: &AdoptionRecord) -> Result<(DirHandle, File), AppError> {
-    let (previous, dir) = (DirHandle::open_untrusted(&record.data_dir)?, record.data_dir.display().to_string());
+    let previous = DirHandle::open_untrusted(&record.data_dir)?;
+    let dir = record.data_dir.display().to_string();
     let member =
         data::open_member(&previous)?.filter(|found| log_identity_of(found).as_ref() == Some(&record.identity));
     let Some(member) = member else {
@@ -124,8 +128,10 @@ async fn wait_for_previous_etcd(record: &AdoptionRecord) -> Result<(DirHandle, F
         )
         .into());
     };
+
     let stop = record.service.disable_command().map_or_else(|| "stop that etcd".into(), |it| format!("stop it: {it}"));
-    let (begun, timeout) = (clock::monotonic(), faults::tunable("QUORATE_TEST_GRACE_MS", STOP_TIMEOUT));
+    let begun = clock::monotonic();
+    let timeout = faults::tunable("QUORATE_TEST_GRACE_MS", STOP_TIMEOUT);
     let mut is_logged = false;
     loop {
         if let Some(lock) = data::try_lock(&member)? {
@@ -134,6 +140,7 @@ async fn wait_for_previous_etcd(record: &AdoptionRecord) -> Result<(DirHandle, F
         if begun.elapsed() >= timeout {
             return Err(StillRunning { dir, stop }.into());
         }
+
         if !std::mem::replace(&mut is_logged, true) {
             systemd::status("waiting for this host's previous etcd to stop");
             tracing::info!(event = "adoption-waiting", next = stop, "waiting for the etcd in {dir} to stop");

@@ -72,19 +72,23 @@ pub(super) async fn find(
     password: &Secret,
     key_files: &[PathBuf],
 ) -> Result<(CaBundle, CaOrigin), AppError> {
-    let (ports, own) = (ports_of(running)?, CaBundle::load(data).ok());
+    let ports = ports_of(running)?;
+    let own = CaBundle::load(data).ok();
+
     let (bundle, origin) = if let Some(stored) = stored_cas(client, &running.identity.cluster_id, password).await? {
         (stored, CaOrigin::Cluster)
     } else {
         let read =
             |path: &PathBuf| Ok(Secret::new(String::from_utf8_lossy(&host::read_small(path).on("read", path)?).into()));
         let keys = key_files.iter().map(read).collect::<Result<Vec<_>, AppError>>()?;
+
         // An interrupted run has already put its CAs into the data directory.
         let server = import(running, &ports[0], &keys, own.as_ref().map(|own| &own.server))?;
         let peer = import(running, &ports[1], &keys, own.as_ref().map(|own| &own.peer))?;
         let is_imported = ports.iter().any(|port| port.served.is_some());
         (CaBundle { server, peer, client: None }, if is_imported { CaOrigin::Imported } else { CaOrigin::Created })
     };
+
     for (port, ca) in ports.iter().zip([&bundle.server, &bundle.peer]) {
         let Some(served) = &port.served else { continue };
         if !ca.is_trusted_with(served) || !(port.trusted.is_empty() || ca.covers(&port.trusted)) {
@@ -96,10 +100,12 @@ pub(super) async fn find(
             return Err(AdoptionRefusal::new(why, next).into());
         }
     }
+
     if own.is_some_and(|own| (&own.server.key, &own.peer.key) != (&bundle.server.key, &bundle.peer.key)) {
         let why = format!("{} has the CAs of another cluster", data.tls().display());
         return Err(AdoptionRefusal::new(why, "move quorate's data directory aside, or set another data-dir").into());
     }
+
     Ok((bundle, origin))
 }
 

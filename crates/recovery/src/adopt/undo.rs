@@ -111,6 +111,7 @@ impl PlannedUndo {
                 return Err(AdoptionRefusal::new("the data has been moved behind a link", LEAVE_BY_HAND).into());
             }
         }
+
         let database = data::open_own(data)?.as_ref().map(database_name).transpose()?.flatten();
         let size = database.and_then(|file| Some(file.metadata().ok()?.len())).unwrap_or(0);
         let exceeded_quota = record.exceeded_quota(size);
@@ -122,6 +123,7 @@ impl PlannedUndo {
                 format_bytes(quota)
             )
         };
+
         let plan = UndoPlan {
             member: record.member_name.clone(),
             service: record.service.clone(),
@@ -138,10 +140,15 @@ impl PlannedUndo {
     /// the same, or if it has no peers.
     async fn find_others(&mut self, data: &DataDir, login: Option<EtcdLogin>) -> Result<(), AppError> {
         let MemberIdentity { cluster_id, member_id } = &self.record.identity;
-        let (servers, url) = (record_file::load(data)?.unwrap_or_default().servers, &self.record.peer_url);
+        let servers = record_file::load(data)?.unwrap_or_default().servers;
+        let url = &self.record.peer_url;
         let others = servers.iter().filter(|server| server.member_id != *member_id);
-        let (etcd, is_plain) = (ExternalEtcd::as_launcher(data, login), url.starts_with("http://"));
-        let (mut serving, mut down, mut denial) = (None, Vec::new(), None);
+        let etcd = ExternalEtcd::as_launcher(data, login);
+        let is_plain = url.starts_with("http://");
+
+        let mut serving = None;
+        let mut down = Vec::new();
+        let mut denial = None;
         for server in others {
             // A member that has just been given back has other client URLs than this server last saw.
             let mut urls = if is_plain { cluster::published_client_urls(&etcd, server).await } else { Vec::new() };
@@ -152,10 +159,12 @@ impl PlannedUndo {
                 _ => down.push(server.name.as_str()),
             }
         }
+
         // While the server is running, the other members may owe their quorum to it.
         if self.lock.is_none() && self.plan.moves_data && lock::is_taken(data) {
             self.plan.warnings.extend(check_stop(servers.len(), &down)?.map(str::to_owned));
         }
+
         match (serving, denial) {
             (Some(url), _) => self.others = Some((etcd, url)),
             (None, Some(denied)) => return Err(denied.into()),
@@ -182,7 +191,8 @@ impl PlannedUndo {
     /// Gives the member back. If this is interrupted, it can be repeated, and the server can also be started instead.
     pub fn run(&self) -> BoxFuture<'_, Result<(), AppError>> {
         Box::pin(async move {
-            let (data, record) = (&self.config.data(), &self.record);
+            let data = &self.config.data();
+            let record = &self.record;
             let previous = self.plan.moves_data.then(|| open_previous(record)).transpose()?;
             if previous.is_some() {
                 data::check_exchange(data, &record.data_dir)?;
@@ -190,7 +200,8 @@ impl PlannedUndo {
             data::write_record(data, record, AdoptionState::Returned)?;
             faults::point("adopt::returning").on("write", &data.adoption())?;
             if let Some((etcd, url)) = &self.others {
-                let (mut writer, id) = (etcd.writer(url).await?, &record.identity.member_id);
+                let mut writer = etcd.writer(url).await?;
+                let id = &record.identity.member_id;
                 let mark = UnmanagedMark { has_peer_certificate: record.has_peer_certificate, is_prepared: false };
                 cluster::mark_own(&mut writer, id, mark).await?;
                 if self.plan.moves_data && record.peer_url.starts_with("http://") {

@@ -52,6 +52,7 @@ pub fn check(
     if selection.namespaces.is_empty() {
         return Ok(notes);
     }
+
     for name in &selection.namespaces {
         let key = kubernetes::namespace_key(name);
         let saved = browse::get(snapshot, key.as_bytes(), revision).map_err(browse_error(&snapshot.path))?;
@@ -71,10 +72,12 @@ pub fn check(
             _ => {}
         }
     }
+
     let missing = missing_owners(snapshot, values, keys, writer, selection, revision)?;
     if missing.is_empty() {
         return Ok(notes);
     }
+
     let option = |key: &Vec<u8>| quote(&format!("--prefix={}", escape_key(key)));
     Err(WouldBeDeleted::OwnersMissing { options: missing.iter().map(option).collect::<Vec<_>>().join(" ") }.into())
 }
@@ -88,16 +91,19 @@ fn missing_owners(
     selection: &KeySelection,
     revision: Option<i64>,
 ) -> Result<Vec<Vec<u8>>, AppError> {
-    let (mut selected, mut owners) = (HashSet::new(), HashSet::new());
+    let mut selected = HashSet::new();
+    let mut owners = HashSet::new();
     each_object(values, keys, |_, object| {
         owners.extend(object.owner_uids().map(str::to_owned));
         selected.insert(object.uid().to_owned());
     })
     .map_err(browse_error(&snapshot.path))?;
     owners.retain(|uid| !selected.contains(uid));
+
     if owners.is_empty() {
         return Ok(Vec::new());
     }
+
     let is_candidate = |key: &[u8]| key.starts_with(kubernetes::REGISTRY_PREFIX.as_bytes()) && !selection.excludes(key);
     let candidates = browse::list_matching(snapshot, is_candidate, revision, ValueDetail::Length);
     let mut found = Vec::new();
@@ -105,6 +111,7 @@ fn missing_owners(
         found.extend(owners.contains(object.uid()).then(|| (key.to_vec(), object)));
     })
     .map_err(browse_error(&snapshot.path))?;
+
     let mut missing = Vec::new();
     for (key, saved) in found {
         let live = writer.read_value(&key)?.and_then(|value| ObjectMeta::of(&value));

@@ -26,7 +26,8 @@ pub(super) fn split_into_stages(
 ) -> Result<Vec<SelectedKeys>, BrowseError> {
     let namespace = |name: &String| keys.remove_entry(kubernetes::namespace_key(name).as_bytes());
     let namespaces: SelectedKeys = names.iter().filter_map(namespace).collect();
-    let (mut readable, mut objects) = (Vec::new(), Vec::new());
+    let mut readable = Vec::new();
+    let mut objects = Vec::new();
     each_object(values, &keys, |key, object| {
         readable.push(key.to_vec());
         objects.push(object);

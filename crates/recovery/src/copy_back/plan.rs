@@ -76,6 +76,7 @@ impl RepairPlan {
             namespaces: selection.namespaces.clone(),
             overwritten: digest::Context::new(&digest::SHA256),
         };
+
         if policy.is_revert() {
             let (first, end) = selection.range();
             writer.each_in_range(first, &end, false, |live| {
@@ -88,6 +89,7 @@ impl RepairPlan {
                 }
             })?;
         }
+
         earlier.retain(|key, saved| {
             until.and_then(|all| all.get(key)).is_none_or(|it| it.mod_revision != saved.mod_revision)
         });
@@ -99,6 +101,7 @@ impl RepairPlan {
             })?;
         }
         earlier.retain(|key, saved| plan.differing.contains_key(key) || plan.add(key, Some(saved), None, until));
+
         plan.leased.sort_unstable();
         plan.conflicts.sort_unstable();
         Ok(Self { keys: earlier, ..plan })
@@ -112,7 +115,8 @@ impl RepairPlan {
         live: Option<&KeyValue>,
         until: Option<&SelectedKeys>,
     ) -> bool {
-        let (then, now) = (KeyState::of(saved.map(|saved| saved.lease)), KeyState::of(live.map(KeyValue::lease)));
+        let then = KeyState::of(saved.map(|saved| saved.lease));
+        let now = KeyState::of(live.map(KeyValue::lease));
         let mut action = self.policy.decide(then, now);
         if let Some((saved, live)) = saved.zip(live) {
             self.has_recreated |= saved.lease == 0 && saved.create_revision != live.create_revision();
@@ -120,11 +124,13 @@ impl RepairPlan {
                 action = RepairAction::Nothing;
             }
         }
+
         let has_changed = until.is_some_and(|all| match (all.get(key), live) {
             // The expiry of a lease is nobody's write.
             (Some(later), None) => later.lease == 0,
             (later, _) => later.map(|later| later.mod_revision) != live.map(KeyValue::mod_revision),
         });
+
         match action {
             RepairAction::Nothing => self.existing.push(key.to_vec()),
             RepairAction::KeepCreated => self.kept_created.push(key.to_vec()),
@@ -151,7 +157,8 @@ impl RepairPlan {
     /// Returns the counts before anything has been written.
     #[must_use]
     pub fn summary(&self) -> CopyBackSummary {
-        let (namespaces, existing) = (self.namespaces.clone(), self.existing.len());
+        let namespaces = self.namespaces.clone();
+        let existing = self.existing.len();
         CopyBackSummary {
             namespaces,
             existing,
@@ -181,8 +188,8 @@ impl RepairPlan {
         values: Option<&dyn ValueSource>,
         writer: &mut KeyWriter<'_>,
     ) -> Result<Vec<PlannedKey>, AppError> {
-        let (describe, mut restored) =
-            (|value: &[u8]| describe_value(value, MAX_SHOWN_VALUE_BYTES).to_line(), BTreeMap::new());
+        let describe = |value: &[u8]| describe_value(value, MAX_SHOWN_VALUE_BYTES).to_line();
+        let mut restored = BTreeMap::new();
         if let Some(values) = values {
             let first = self.keys.iter().take(MAX_LISTED_KEYS).map(|(key, saved)| (key.clone(), saved.clone()));
             let read = values.each_value(&first.collect(), &mut |key, value| {
@@ -191,6 +198,7 @@ impl RepairPlan {
             });
             read.map_err(browse_error(values.path()))?;
         }
+
         let planned = |key: &Vec<u8>| {
             Ok(PlannedKey {
                 key: escape_key(key),

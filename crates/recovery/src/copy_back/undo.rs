@@ -37,15 +37,20 @@ impl UndoPeriod {
         is_own_deletion: impl Fn(&[u8]) -> bool,
         writer: &mut KeyWriter<'_>,
     ) -> Option<BTreeSet<Vec<u8>>> {
-        let (after, own, mut foreign) = (self.after?, writer.written.confirmed.clone(), BTreeSet::new());
+        let after = self.after?;
+        let own = writer.written.confirmed.clone();
+        let mut foreign = BTreeSet::new();
         if (self.before + 1..=after).all(|revision| own.contains(&revision)) {
             return Some(foreign);
         }
-        let ((first, end), mut earlier_leases) = (selection.range(), BTreeMap::new());
+
+        let (first, end) = selection.range();
+        let mut earlier_leases = BTreeMap::new();
         let read = writer.each_in_range_at(self.before, first, &end, false, |pair| {
             earlier_leases.insert(pair.key().to_vec(), pair.lease());
         });
         read.ok()?;
+
         let read = writer.each_in_range_at(after, first, &end, false, |pair| {
             let is_covered = earlier_leases.remove(pair.key()).map_or(deletes_created, |lease| lease == 0);
             let is_foreign = pair.mod_revision() > self.before && !own.contains(&pair.mod_revision());
@@ -54,6 +59,7 @@ impl UndoPeriod {
             }
         });
         read.ok()?;
+
         earlier_leases.retain(|key, lease| *lease == 0 && !is_own_deletion(key));
         foreign.extend(earlier_leases.into_keys());
         foreign.retain(|key| selection.contains(key));

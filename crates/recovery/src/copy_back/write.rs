@@ -64,7 +64,8 @@ impl RepairPlan {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), AppError> {
         let failure = self.send(values, writer, summary, progress).map_err(browse_error(values.path()))?;
-        let (left, done) = (summary.keys - summary.finished_keys(), summary.to_text());
+        let left = summary.keys - summary.finished_keys();
+        let done = summary.to_text();
         let has_conflicts = self.policy.is_revert() && self.conflicts.len() + summary.changed.len() > 0;
         summary.complete = left == 0 && !has_conflicts;
         Err(match failure {
@@ -86,9 +87,12 @@ impl RepairPlan {
         summary: &mut CopyBackSummary,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Option<KeyRequestFailed>, BrowseError> {
-        let (job, namespaces) = (writer.job, &summary.namespaces.clone());
+        let job = writer.job;
+        let namespaces = &summary.namespaces.clone();
         let all = self.keys.values().map(|value| value.length).sum();
-        let (mut sent, mut failure) = (0, None);
+
+        let mut sent = 0;
+        let mut failure = None;
         let mut send = |batch: KeyBatch| {
             sent += batch.value_bytes();
             let written = writer.write(batch, &mut |outcome, key| match outcome {
@@ -104,6 +108,7 @@ impl RepairPlan {
             failure = written.err();
             if failure.is_some() { ControlFlow::Break(()) } else { job.flow() }
         };
+
         let mut batch = KeyBatch::default();
         // `None` ends the batch.
         let mut add = |write: Option<KeyWrite>| {
@@ -114,9 +119,11 @@ impl RepairPlan {
             }
             flow
         };
+
         let stages =
             (!namespaces.is_empty()).then(|| namespaces::split_into_stages(values, self.keys.clone(), namespaces));
         let stages = stages.transpose()?;
+
         // The deletions come first, because etcd accepts nothing else while its database is full.
         let mut deletions = self.surplus.iter().map(|(key, expected)| KeyWrite {
             key: key.clone(),
@@ -126,6 +133,7 @@ impl RepairPlan {
         if deletions.try_for_each(|write| add(Some(write))).is_break() || add(None).is_break() {
             return Ok(failure);
         }
+
         let mut flow = job.flow();
         for (number, keys) in stages.as_deref().unwrap_or(std::slice::from_ref(&self.keys)).iter().enumerate() {
             if number > 0 {

@@ -161,7 +161,9 @@ impl<'a> KeyWriter<'a> {
     /// permissions if etcd's authentication is enabled.
     pub fn connect(config: &'a Config, destination: CopyDestination, job: &'a JobControl) -> Result<Self, AppError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let (data, runtime) = (DataDir::new(&config.data_dir), runtime.map_err(system_error("create a poller"))?);
+        let data = DataDir::new(&config.data_dir);
+        let runtime = runtime.map_err(system_error("create a poller"))?;
+
         let endpoints = match destination {
             CopyDestination::Own(endpoints) => endpoints,
             CopyDestination::External(external) => {
@@ -169,6 +171,7 @@ impl<'a> KeyWriter<'a> {
                 let source = runtime.block_on(etcd.source())?;
                 let client = runtime.block_on(etcd.connect_for_writing(&source.url, REQUEST_TIMEOUT))?;
                 let client = client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
+
                 let external_cluster =
                     Some(format!("the cluster {} at {}", source.status.report.cluster_id, source.url));
                 return Ok(Self {
@@ -182,6 +185,7 @@ impl<'a> KeyWriter<'a> {
                 });
             }
         };
+
         let launcher = data.certificate("launcher");
         let read =
             |path: &std::path::Path| std::fs::read(path).map_err(system_error("read this server's certificates"));
@@ -191,6 +195,7 @@ impl<'a> KeyWriter<'a> {
             .identity(Identity::from_pem(read(&launcher.certificate)?, read(&launcher.key)?));
         let options =
             ConnectOptions::new().with_tls(tls).with_connect_timeout(REQUEST_TIMEOUT).with_timeout(REQUEST_TIMEOUT);
+
         let own_url = endpoints.first().cloned();
         let connected = runtime.block_on(Client::connect(endpoints, Some(options)));
         let client = connected.map_err(|source| request_error(config, false, source))?;
@@ -244,6 +249,7 @@ impl<'a> KeyWriter<'a> {
             if !with_values {
                 options = options.with_keys_only();
             }
+
             let mut client = self.client.clone();
             let asked = retry_transient(self.job, READ_RETRY_TIMEOUT, async || {
                 client.get(from.clone(), Some(options.clone())).await
@@ -255,6 +261,7 @@ impl<'a> KeyWriter<'a> {
                 }
                 answer => answer.map_err(|source| request_error(self.config, false, source))?,
             };
+
             answer.kvs().iter().for_each(&mut see);
             match answer.kvs().last() {
                 // The count covers the whole range, so a higher count means that there are more pages.
@@ -280,15 +287,18 @@ impl<'a> KeyWriter<'a> {
             if batch.writes.is_empty() {
                 continue;
             }
+
             let passed = faults::cancellable_point("copy_back::transaction", || self.job.is_cancelled());
             passed.map_err(|source| request_error(self.config, true, etcd_client::Error::IoError(source)))?;
             if self.job.is_cancelled() {
                 return Ok(());
             }
+
             let (answer, is_repeated) = self.transact(&batch.writes);
             let header = answer.as_ref().ok().filter(|answer| answer.succeeded()).and_then(TxnResponse::header);
             self.written.confirmed.extend(header.map(ResponseHeader::revision));
             self.written.may_have_more |= is_repeated || answer.as_ref().is_err_and(is_transient);
+
             let mut end_all = |outcome| batch.writes.iter().for_each(|write| ended(outcome, &write.key));
             match answer {
                 Ok(answer) if answer.succeeded() => end_all(KeyWriteOutcome::Written),
@@ -304,6 +314,7 @@ impl<'a> KeyWriter<'a> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -317,9 +328,14 @@ impl<'a> KeyWriter<'a> {
         let condition =
             |write: &KeyWrite| Some(Compare::mod_revision(write.key.clone(), CompareOp::Equal, write.expected?));
         let conditions: Vec<Compare> = writes.iter().filter_map(condition).collect();
-        let reads = writes.iter().filter(|_| !conditions.is_empty()).map(|write| TxnOp::get(write.key.clone(), None));
-        let (reads, operations): (Vec<_>, Vec<_>) = (reads.collect(), writes.iter().map(operation).collect());
+        let reads: Vec<TxnOp> = if conditions.is_empty() {
+            Vec::new()
+        } else {
+            writes.iter().map(|write| TxnOp::get(write.key.clone(), None)).collect()
+        };
+        let operations: Vec<TxnOp> = writes.iter().map(operation).collect();
         let transaction = Txn::new().when(conditions).and_then(operations).or_else(reads);
+
         let mut client = self.client.clone();
         self.runtime
             .block_on(retry_transient(self.job, WRITE_RETRY_TIMEOUT, async || client.txn(transaction.clone()).await))
@@ -356,7 +372,8 @@ async fn retry_transient<T>(
     limit: Duration,
     mut ask: impl AsyncFnMut() -> Result<T, etcd_client::Error>,
 ) -> (Result<T, etcd_client::Error>, bool) {
-    let (begun, mut is_repeated) = (clock::monotonic(), false);
+    let begun = clock::monotonic();
+    let mut is_repeated = false;
     loop {
         match Box::pin(ask()).await {
             Err(error) if is_transient(&error) && begun.elapsed() < limit && !job.is_cancelled() => {

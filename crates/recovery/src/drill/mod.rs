@@ -144,23 +144,28 @@ impl RestoreDrill<'_> {
             return Err(VerifyError::NoHash(snapshot.path).into());
         }
         self.check_space(snapshot.database_size)?;
+
         let _ = durable::sweep_named(self.dir, DRILL_DIR_LABEL);
         let work = durable::create_pending_dir(&self.dir.join(DRILL_DIR_LABEL))?;
         // The drill gets a complete data directory with its own certificates.
         let data = DataDir::new(work.path()).with_etcd_user(self.config.etcd.user.clone());
         data.prepare_for_lock()?;
         data.prepare()?;
+
         // Use the version that a restore on this server would use, unless the snapshot is newer.
         let wanted = binary::wanted_version(self.config, &self.config.data()).max(database_version(&snapshot.database));
         let other = self.program.other_for_snapshot(self.config, wanted).await?;
         let program = other.as_ref().map_or_else(|| self.program.clone(), IsolatedProgram::of);
+
         let spec = self.spec(&program)?;
         let built = build_low_priority(snapshot, data.etcd(), spec.clone(), control.clone(), progress).await?;
         compare_with_manifest(&built, manifest)?;
+
         let db = DirHandle::open(&data.db())?;
         let etcd = db.open_dir(DataDir::ETCD_NAME)?.ok_or_else(|| DirError::Missing(data.etcd()))?;
         data.chown_to_etcd_user(&etcd)?;
         let answer = self.run_gate(&program, &work, &data, &spec, &built, control).await?;
+
         Ok(DrillReport {
             etcd: program.version,
             revision: built.inspection.revision,
@@ -193,6 +198,7 @@ impl RestoreDrill<'_> {
             force_new_cluster: false,
             is_gentle: true,
         };
+
         let own = ExpectedMember { name: spec.name.clone(), peer_url: ListenAddresses::peer_url(self.config) };
         let expected = ExpectedCluster::alone(own.name.clone(), own.peer_url.clone(), String::new());
         let data = ExpectedData::of(&built.inspection, built.size);

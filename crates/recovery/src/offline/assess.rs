@@ -54,7 +54,8 @@ pub fn assess<'a>(
     request: &'a AssessRequest,
 ) -> BoxFuture<'a, Result<RecoveryAssessment, AppError>> {
     Box::pin(async move {
-        let (config, request) = (config.clone(), request.clone());
+        let config = config.clone();
+        let request = request.clone();
         // The assessment reads files synchronously, so a hung disk must not block the caller's other tasks.
         blocking_future(|job| async move {
             tokio::select! {
@@ -70,12 +71,15 @@ pub fn assess<'a>(
 
 async fn assess_server(config: &Config, request: &AssessRequest) -> Result<RecoveryAssessment, AppError> {
     let access = LentAccess::new(config, &request.access)?;
-    let (config, data) = (&access.config, &config.data());
+    let data = &config.data();
+    let config = &access.config;
     crate::adopt::require_own_member(data)?;
+
     let status = match ControlTarget::Local(data.clone()).get(endpoints::OWN_STATUS, STATUS_TIMEOUT).await {
         Err(ControlError::NotRunning(_)) => None,
         status => Some(status?),
     };
+
     let is_external = status.as_ref().map_or(config.external.is_some(), |status| status.external.is_some());
     let mut found = RecoveryAssessment {
         node: status.as_ref().map_or(&config.node_name, |status| &status.node).clone(),
@@ -87,27 +91,33 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
     if !is_external {
         Box::pin(assess_cluster(config, data, status.as_ref(), !request.is_quick, &mut found)).await?;
     }
+
     let RestoreSituation { activity, is_unfinished, .. } = found.situation;
     let stalled =
         if is_unfinished && activity != ServerActivity::Serving { stalled::find(config, data).await? } else { None };
     let previous_revision = stalled.as_ref().and_then(|stalled| stalled.previous_revision);
     if let Some(stalled) = &stalled {
         let situation = &mut found.situation;
-        (situation.is_stalled, situation.has_peers) = (true, true);
+        situation.is_stalled = true;
+        situation.has_peers = true;
         if let Some(revision) = previous_revision {
             situation.data = if revision > 0 { LocalData::Intact } else { LocalData::Damaged };
         }
+
         found.other_nodes.extend(stalled.silent.iter().cloned());
         situation.silent.retain(|node| !stalled.silent.contains(node));
         situation.silent.extend(stalled.silent.iter().cloned());
-        (found.revision, found.previous) = (previous_revision.unwrap_or(found.revision), None);
+        found.revision = previous_revision.unwrap_or(found.revision);
+        found.previous = None;
     }
+
     let can_compare = !is_external && (!is_unfinished || stalled.is_some()) && activity != ServerActivity::Serving;
     let compares = request.needs_comparison && can_compare;
     if compares && previous_revision.is_none() {
         let has_exited = status.as_ref().is_some_and(|status| status.etcd.last_exit.is_some());
         Box::pin(check_data(config, data, has_exited, &mut found)).await?;
     }
+
     let mut problems = status.iter().flat_map(|status| &status.problems);
     let went_back = !is_external && problems.any(|problem| problem.code == ErrorCode::EtcdWentBack);
     if request.needs_backups || compares || (request.needs_comparison && (found.is_unused || went_back)) {
@@ -116,32 +126,39 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
                 describe_newest(&catalog, &mut found);
                 let conflicts = catalog.choice.chosen().map(|own| catalog.conflicts(own, &config.invocation));
                 if let Some(lost) = conflicts.into_iter().flatten().find(|one| one.code == ErrorCode::EtcdWentBack) {
-                    (found.shortfall, found.own_shortfall) = (Some(lost.clone()), Some(lost));
+                    found.shortfall = Some(lost.clone());
+                    found.own_shortfall = Some(lost);
                 }
+
                 if compares && found.situation.data == LocalData::Intact {
                     Box::pin(compare_with_backups(config, &catalog, request.needs_backups, &mut found)).await;
                 }
+
                 // A timeline only gets files once it is served, so the other servers must have committed the restore.
                 let restored = stalled.and_then(|stalled| stalled.cluster_id);
                 found.situation.has_newer_backup |=
                     catalog.graph.timelines().any(|one| Some(&one.cluster_id) == restored.as_ref());
+
                 if request.needs_comparison && !is_external {
                     found.newer_own_data = newer_own_data(data, &found)?;
                     if found.newer_own_data.is_none() && config.snapshot.s3.is_asked {
                         found.newer_own_data = Box::pin(newer_local_backup(config, &catalog, &mut found)).await;
                     }
                 }
+
                 // This comes last, because contested backups still prove that this server's data is outdated.
                 let RestoreSituation { data, has_newer_backup, .. } = found.situation;
                 let may_restore =
                     request.needs_backups || has_newer_backup || found.is_unused || data != LocalData::Intact;
                 if may_restore && let Err(failure) = catalog.refuse_contested_newest().await {
-                    (found.newest, found.backups_failure) = (None, Some(failure.to_report()));
+                    found.newest = None;
+                    found.backups_failure = Some(failure.to_report());
                 }
             }
             Err(failure) => found.backups_failure = Some(failure.to_report()),
         }
     }
+
     Ok(found)
 }
 
@@ -161,11 +178,13 @@ async fn assess_cluster(
     let is_shared = binary::datastore(config, data).is_shared();
     let record = record_file::load(data)?.unwrap_or_default();
     let members = if is_shared { 1 } else { record.member_count().max(1) };
+
     let peers = if is_shared {
         PeerCheck::default()
     } else {
         PeerCheck::survey(config, data, is_patient && status.is_none()).await?
     };
+
     let mut responding = peers.members_that_respond();
     let live = match status {
         Some(status) => live_revision(data, status, is_patient && responding.len() + 1 >= quorum(members)).await,
@@ -176,12 +195,17 @@ async fn assess_cluster(
         (_, Some(_)) => ServerActivity::Serving,
         (_, None) => ServerActivity::WithoutQuorum,
     };
+
     // A cluster with a quorum knows its servers better than one survey does, which a busy server may miss.
-    let servers = status.filter(|_| activity == ServerActivity::Serving).map_or(&[][..], |status| &status.servers);
+    let servers = match status {
+        Some(status) if activity == ServerActivity::Serving => &status.servers[..],
+        _ => &[],
+    };
     let is_reachable =
         |node: &String| servers.iter().any(|one| one.node == *node && one.reachable == Reachability::ControlApi);
     let (reachable, silent): (Vec<String>, Vec<String>) = peers.silent.iter().cloned().partition(is_reachable);
     responding.extend(reachable);
+
     let previous = last_replaced(data, &record, &peers)?;
     let state = if status.is_some() { data_state(data)? } else { data_checks::offline_data_state(data)? };
     found.situation = RestoreSituation {
@@ -202,11 +226,13 @@ async fn assess_cluster(
         undo: previous.as_ref().map(|(_, facts)| *facts),
         ..RestoreSituation::default()
     };
+
     found.other_nodes = reset_check::other_nodes(&record);
     found.previous = previous.map(|(old, _)| old);
     // etcd acknowledges a write before it commits the write to the database file.
     found.revision = live.unwrap_or_else(|| revision::revision_in_use(data));
-    (found.responding, found.cluster_id) = (responding, record.cluster_id);
+    found.responding = responding;
+    found.cluster_id = record.cluster_id;
     Ok(())
 }
 
@@ -261,16 +287,20 @@ async fn check_data(
         && situation.data == LocalData::Intact
         && data.datastore() == Some(Datastore::Etcd)
         && (revision::database_revision(data) == 0 || log_end(data).is_err());
+
     if situation.data == LocalData::Damaged {
         found.fault = Some(ErrorReport::of(&ResetError::MissingWal(data.etcd())));
     } else if is_crashing {
-        (situation.data, found.fault) = (LocalData::Damaged, Some(ErrorReport::of(&UnreadableDatabase)));
+        situation.data = LocalData::Damaged;
+        found.fault = Some(ErrorReport::of(&UnreadableDatabase));
     } else if situation.data == LocalData::Intact && situation.activity == ServerActivity::Stopped {
         let of_data = data.clone();
         if let Some(fault) = blocking(move || data_checks::find_fault(&of_data)).await?? {
-            (situation.data, found.fault) = (LocalData::Damaged, Some(fault));
+            situation.data = LocalData::Damaged;
+            found.fault = Some(fault);
         }
     }
+
     if situation.database.is_some() {
         let standing = shared_database::standing(config, data, situation.data == LocalData::Intact).await;
         situation.database = Some(standing.unwrap_or_else(|failure| {
@@ -278,6 +308,7 @@ async fn check_data(
             DatabaseStanding::Unreachable
         }));
     }
+
     Ok(())
 }
 

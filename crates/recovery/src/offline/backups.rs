@@ -26,6 +26,7 @@ pub(super) async fn newer_backup_note(
             invocation.command("backups")
         )
     };
+
     let catalog = match tokio::time::timeout(LISTING_TIMEOUT, locator.catalog()).await {
         Ok(Ok(catalog)) => catalog,
         Ok(Err(failure)) => return Some(unchecked(&failure.to_report().message)),
@@ -34,6 +35,7 @@ pub(super) async fn newer_backup_note(
     let Some(newest) = catalog.newer_than_own(revision) else {
         return catalog.bucket_failure.as_ref().map(|failure| unchecked(&failure.message));
     };
+
     let name = exact_name(&newest);
     let when = if is_dry_run { "instead" } else { "before clients write" };
     let remedy = format!("restore that state {when}: {}", invocation.restore(&name));

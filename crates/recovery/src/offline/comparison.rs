@@ -92,6 +92,7 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
         found.backups_failure = Some(catalog.ambiguous("the newest state", all, ErrorCode::SnapshotAmbiguous));
         return;
     }
+
     let newest = catalog.choice.chosen().and_then(|history| Some((history, catalog.newest(history)?)));
     found.backups_failure.clone_from(&catalog.bucket_failure);
     let Some((history, newest)) = newest else {
@@ -101,13 +102,16 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
         });
         return;
     };
+
     found.notes.extend(catalog.rival_notes(history).into_iter().chain(catalog.rollback_note(history)));
     if let Some(newer) = catalog.newer_with_other_token(&newest).map(|name| ErrorReport::of(&NewerToken(name))) {
         found.own_shortfall = Some(newer.clone());
         found.backups_failure.get_or_insert(newer);
     }
+
     found.settings = catalog.saved_settings(history).cloned();
-    (found.newest, found.newest_revision) = (Some(exact_name(&newest)), newest.point.revision);
+    found.newest = Some(exact_name(&newest));
+    found.newest_revision = newest.point.revision;
     found.newest_cluster_id.clone_from(&newest.point.timeline.cluster_id);
     found.is_archive_end = newest.is_archived && newest.point.timeline == history.head;
     found.shortfall = catalog.shortfall(history, &newest.point, "the newest usable backup");
@@ -130,6 +134,7 @@ pub(super) async fn compare_with_backups(
         let (timeline, history) = own.as_ref()?;
         catalog.shortfall(history, &ArchivePoint { timeline: (*timeline).clone(), revision }, "this server's data")
     };
+
     let may_be_behind = catalog.newer_than_own(found.revision).is_some()
         || shortfall(found.revision).is_some()
         || (prefers_backup && found.revision == found.newest_revision);
@@ -144,6 +149,7 @@ pub(super) async fn compare_with_backups(
             )),
         }
     }
+
     // After an undo, the backups of the undone cluster are newer, but the operator has left them behind on purpose.
     let undo = found.previous.as_ref().filter(|old| old.reason == Some(RetiredReason::Undo));
     let undone = undo.and_then(|_| retired::read_record(&retired::find(data, None).ok()??.1.dir).ok()?);
@@ -152,6 +158,7 @@ pub(super) async fn compare_with_backups(
     };
     let newer = catalog.newer_than_own(found.revision);
     found.situation.has_newer_backup = newer.is_some_and(|newer| !is_undone(&newer.point.timeline.cluster_id));
+
     if let Some((timeline, history)) = own.as_ref().filter(|(_, history)| !is_undone(&history.head.cluster_id)) {
         found.own_shortfall = shortfall(found.revision).or(found.own_shortfall.take());
         // After a rollback that this server has missed, a lower revision is the newer state.
@@ -191,8 +198,12 @@ pub(super) async fn newer_local_backup(
     found: &mut RecoveryAssessment,
 ) -> Option<ErrorReport> {
     let chosen = bucket.newest(bucket.choice.chosen()?)?.point;
-    let (mut config, data) = (config.clone(), &config.data());
-    (config.snapshot.s3.is_asked, config.snapshot.s3.is_on) = (false, true);
+
+    let data = &config.data();
+    let mut config = config.clone();
+    config.snapshot.s3.is_asked = false;
+    config.snapshot.s3.is_on = true;
+
     // An unreadable snapshot directory must not block a restore from the bucket.
     let local = known_backups::locator(&config, data).local_catalog().await.inspect_err(|failure| {
         let why = failure.to_report().message;
@@ -201,6 +212,7 @@ pub(super) async fn newer_local_backup(
             .push(format!("this server may have newer backups than the bucket, but they were not listed: {why}"));
     });
     local.ok()?.graph.timelines().next()?;
+
     // Local segments may only be usable with a base in the bucket, so both stores are listed together.
     let both = list_backups(&config, data, found).await.and_then(|both| both.require_all_stores().map(|()| both));
     let both = match both {

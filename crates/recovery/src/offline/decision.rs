@@ -107,14 +107,18 @@ impl RestoreOrder<'_> {
 
     /// Chooses the method, and adds the obstacles that the operator has accepted to the notes in `found`.
     pub async fn decide(&self, found: &mut RecoveryAssessment) -> Result<RestoreMethod, AppError> {
-        let (is_new, accepts_loss) = (self.replaces_unused(found), self.intent.accepted != RestoreOverride::None);
+        let is_new = self.replaces_unused(found);
+        let accepts_loss = self.intent.accepted != RestoreOverride::None;
         if is_new {
-            (found.situation.data, found.situation.activity) = (LocalData::Missing, ServerActivity::Stopped);
+            found.situation.data = LocalData::Missing;
+            found.situation.activity = ServerActivity::Stopped;
         }
+
         // The plan still names an excluded server that has newer data.
         let mut situation = found.situation.clone();
         situation.fresher.take_if(|node| self.exclude.contains(node));
         let chosen = method::choose(self.data.goal(), &situation);
+
         // The backup can name servers that this server has no record of. A mistyped name is harmless then, because the
         // real server still blocks the restore.
         let may_find_more = self.intent.stops_at(RestoreObstacle::SecondCluster)
@@ -123,18 +127,22 @@ impl RestoreOrder<'_> {
         if !may_find_more && let Some(unknown) = self.exclude.iter().find(|node| !is_known(node)) {
             return Err(RestoreUsageError::UnknownNode(escape_control(unknown)).into());
         }
+
         if let Err(refusal @ MethodRefusal::NothingToUndo) = &chosen
             && let Ok(Some(advice)) = tokio::time::timeout(ADVICE_TIMEOUT, Box::pin(self.undo_from_backups())).await
         {
             return Err(ErrorReport::of(refusal).with_next(advice).into());
         }
         let method = chosen.map_err(|refusal| explain(&refusal, found, accepts_loss))?;
+
         // The servers that are missing from a vote may only be restarting, so not even a prompt leaves them behind.
         if situation.is_stalled && !self.dry_run && situation.silent.iter().any(|node| !self.exclude.contains(node)) {
             return Err(VoteStalled(situation.silent).into());
         }
+
         let notes = self.check_newest(method, found).await?;
         found.notes.extend(notes);
+
         // Only a stopped server can take the settings that are saved in the bucket.
         let lacks_settings = self.process == RecoveryProcess::Server && self.access.is_bucket_only && !found.uploads;
         match method {
@@ -154,8 +162,10 @@ impl RestoreOrder<'_> {
         if !self.intent.stops_at(RestoreObstacle::NewerData) {
             return Ok(());
         }
+
         let access = self.access.clone();
         let mut now = assess(&AssessRequest { access, needs_backups: true, needs_comparison: true, is_quick: true })?;
+
         // An outage of the bucket is no obstacle, because the plan has already fetched the backup.
         if let Some(failure) = now.backups_failure.take()
             && matches!(failure.code, ErrorCode::SnapshotAmbiguous | ErrorCode::WrongToken)
@@ -167,16 +177,19 @@ impl RestoreOrder<'_> {
         {
             return Err(explain(&MethodRefusal::DatabaseUnreachable, &now, false).into());
         }
+
         let is_newer = now.newest_cluster_id != found.newest_cluster_id || now.newest_revision > found.newest_revision;
         let has_writes = now.situation.activity == ServerActivity::Serving && now.revision > found.revision;
         if has_writes || (found.newest.is_some() && now.newest.is_some() && is_newer) {
             return Err(NewerBackup.into());
         }
+
         // Compare the datastore with the planned backup, which the second listing may have missed.
         let planned = found.clone();
-        (now.newest, now.newest_cluster_id) = (planned.newest, planned.newest_cluster_id);
-        (now.newest_revision, now.situation.has_newer_backup) =
-            (planned.newest_revision, planned.situation.has_newer_backup);
+        now.newest = planned.newest;
+        now.newest_cluster_id = planned.newest_cluster_id;
+        now.newest_revision = planned.newest_revision;
+        now.situation.has_newer_backup = planned.situation.has_newer_backup;
         newer_own_data(&self.config.data(), &now)?.map_or(Ok(()), |_| Err(NewerBackup.into()))
     }
 
@@ -202,18 +215,22 @@ impl RestoreOrder<'_> {
             }
             _ => (found.newest.as_deref(), obstacles(found)),
         };
+
         // Even a rehearsal must be able to read the backups.
         let stops = self.intent.stops_at(RestoreObstacle::NewerData)
             || (found.backups_failure.is_some() && self.intent.accepted == RestoreOverride::None);
-        let (Some(&obstacle), true) = (obstacles.first(), stops) else {
+        if !stops {
             return Ok(obstacles.iter().map(|one| one.message_with_causes()).collect());
-        };
+        }
+        let Some(&obstacle) = obstacles.first() else { return Ok(Vec::new()) };
+
         if method == RestoreMethod::Offline && self.intent.wants_newest() && found.newer_own_data.is_none() {
             // A surviving server is a better way out than accepting a loss.
             let position = BackupPosition { cluster_id: None, revision: found.newest_revision };
             let backup = RestoredData { position, is_newest: true, cas: None, servers: &[] };
             Box::pin(survivors::check(self.config, backup, self.exclude)).await?;
         }
+
         let Some(data) = data else { return Err(obstacle.clone().into()) };
         let args: Vec<&str> = self.arguments.iter().map(String::as_str).chain(["--accept-loss"]).collect();
         let mut report = with_override(obstacle.clone(), data, self.config.invocation.restore_action(&args));

@@ -44,7 +44,8 @@ diagnostic!(DiscardedByLastRestore => NewestStateMissing);
 /// Reports data that a restore has discarded, if the server was stopped after it had begun to serve the restored data,
 /// but before it could write the timeline record that says so.
 fn discarded_without_record(data: &DataDir, provenance: &Provenance) -> Option<ErrorReport> {
-    let (point, record) = (provenance.point.as_ref()?, record_file::load(data).ok()??);
+    let point = provenance.point.as_ref()?;
+    let record = record_file::load(data).ok()??;
     let is_discarded = !data.reset_flag().exists() && served::load(data).has_discarded(&record.cluster_id, point);
     is_discarded.then(|| ErrorReport::of(&DiscardedByLastRestore))
 }

@@ -102,6 +102,7 @@ impl KineImport {
         let prepared = operation.prepare(OperationKind::Restore, Some(converted.path.clone()), expected).await;
         let prepared = prepared.map_err(untouched)?;
         drop(converted);
+
         // Building the new data takes a while, and k3s may have been started again in the meantime.
         let unused = async {
             faults::point("import::prepared").map_err(system_error("check the source again"))?;
@@ -112,6 +113,7 @@ impl KineImport {
             operation.roll_back()?;
             return Err(untouched(why));
         }
+
         match Box::pin(operation.install("import", prepared)).await {
             Err(why) if why.code() == ErrorCode::ResetRolledBack && operation.control.is_cancelled() => {
                 Err(KineError::Cancelled.into())
@@ -206,6 +208,7 @@ impl KineImport {
                 self.place
             ));
         }
+
         if let Some(log) = self.reader.misnamed_log() {
             report.notes.push(format!(
                 "{} was not used, so the newest writes may be missing. Rename it to {}-wal, and repeat the import",
@@ -213,6 +216,7 @@ impl KineImport {
                 self.place
             ));
         }
+
         if self.reader.is_log_missing() {
             report.notes.push(format!(
                 "{0}-shm exists, but {0}-wal does not, so the newest writes may be missing. If you copied the \
@@ -220,6 +224,7 @@ impl KineImport {
                 self.place
             ));
         }
+
         let quota = config.etcd.effective_quota();
         if quota > 0 && report.size > quota {
             report.notes.push(format!(
@@ -229,10 +234,12 @@ impl KineImport {
                 format_bytes(quota)
             ));
         }
+
         // The converted database has a revision bump directly after the source's last row.
         report.revision = report.revision.map(|(converted, after)| (converted - 1, after));
         // Unlike a restore, an import does not take Kubernetes back in time, so its controllers need no special care.
-        let (kind, from) = (Some(OperationKind::Migration), Some(self.place.clone().into()));
+        let kind = Some(OperationKind::Migration);
+        let from = Some(self.place.clone().into());
         RecoveryReport { kind, from, has_kubernetes_keys: false, ..report }
     }
 }
@@ -274,7 +281,9 @@ async fn check_target_is_empty(operation: &RecoveryOperation<'_>) -> Result<(), 
     if has_no_data || matches!(operation.options.action, RecoveryAction::Import { replace: true, .. }) {
         return Ok(());
     }
-    let (data, mut checking) = (operation.data.clone(), operation.start_check("checking the current data"));
+
+    let data = operation.data.clone();
+    let mut checking = operation.start_check("checking the current data");
     let keys = blocking(move || {
         let database = PinnedDatabase::open_offline(&data).ok()?;
         Some(inspect::inspect(&database, database.size(), LengthCheck::Exact, &mut checking).ok()?.keys)

@@ -131,7 +131,10 @@ pub fn recover<'a>(
             return Err(ExternalRefusal::Restore.into());
         }
         crate::adopt::require_own_member(&config.data())?;
-        let (control, config, mut options) = (control.reporting_to(progress), config.clone(), options.clone());
+
+        let control = control.reporting_to(progress);
+        let config = config.clone();
+        let mut options = options.clone();
         // The operation renames and writes files synchronously. Run it on its own thread, so that a hung disk cannot
         // block the caller's other tasks, such as signal handling.
         let done = tokio::task::spawn_blocking(move || {
@@ -157,12 +160,15 @@ pub async fn recover_as_requested(
 ) -> Result<RecoveryReport, AppError> {
     let mut access = LentAccess::new(config, &request.access)?;
     if let Some(bump) = request.bump_revision {
-        (access.config.cluster_reset_bump_revision, access.config.bumps_by_clock) = (bump, false);
+        access.config.cluster_reset_bump_revision = bump;
+        access.config.bumps_by_clock = false;
     }
+
     // This only affects the next start.
     if request.action == RequestedRecovery::NewCluster {
         return Ok(RecoveryReport::default());
     }
+
     if request.dry_run || !request.stages_backup {
         staged.discard();
     }
@@ -172,6 +178,7 @@ pub async fn recover_as_requested(
     if !request.resets_after_undo || request.dry_run || !report.serving.is_empty() {
         return Ok(report);
     }
+
     let warning = unrecorded_warning(&access.config, &options);
     let reset = RecoveryOptions { action: RecoveryAction::Reset, no_pre_restore_snapshot: true, ..options };
     let mut after = recover(&access.config, &reset, control, progress).await?;
@@ -340,9 +347,11 @@ async fn retire_to_rejoin(
     if needs_lock {
         ca_recovery::recover(config, data).await?;
     }
+
     if !needs_lock && binary::datastore(config, data).is_shared() {
         return Ok(RecoveryReport { is_rejoin: true, ..RecoveryReport::default() });
     }
+
     let report = if binary::datastore(config, data).is_shared() {
         swap::resume(data)?;
         shared_database::check_ownership(&mut DatabaseInspector::open(config, data).await?, options).await?;
@@ -352,6 +361,7 @@ async fn retire_to_rejoin(
         report.notes.push(RESTART_WATCHERS_WARNING.into());
         report
     };
+
     if !options.dry_run {
         last_refusal::clear(data)?;
     }
@@ -380,11 +390,15 @@ async fn check_other_servers(
     operation: &mut RecoveryOperation<'_>,
     kind: OperationKind,
 ) -> Result<PeerCheck, AppError> {
-    let (config, data, options) = (operation.config, operation.data, operation.options);
+    let config = operation.config;
+    let data = operation.data;
+    let options = operation.options;
+
     if kind != OperationKind::Undo {
         operation.check_reset_flag()?;
     }
     check_shared_database(config, data, kind, options).await?;
+
     // The members of an etcd cluster would keep accepting writes. The other servers on a shared database adopt whatever
     // it contains afterwards.
     if kind == OperationKind::Migration || !target_datastore_after(config, data, options)?.is_shared() {
@@ -393,6 +407,7 @@ async fn check_other_servers(
     if kind == OperationKind::Reset && options.intent.is_planned() {
         operation.warnings.extend(survivors::check_other_copies(config, &options.excluded).await?);
     }
+
     // A dry run must not create the database.
     let inspector = if options.dry_run {
         DatabaseInspector::open_existing(config, data).await
@@ -400,6 +415,7 @@ async fn check_other_servers(
         Some(DatabaseInspector::open(config, data).await?)
     };
     let Some(mut inspector) = inspector else { return Ok(PeerCheck::default()) };
+
     if kind == OperationKind::Restore {
         kine_import::check_shared_target_is_empty(&mut inspector, options).await?;
     }
@@ -409,6 +425,7 @@ async fn check_other_servers(
         // A new server takes the database's CAs, because the other servers keep using them.
         operation.database_cas = inspector.cas_for_new_server().await?;
     }
+
     Ok(PeerCheck::default())
 }
 
@@ -532,7 +549,9 @@ async fn replace_shared_database(
     kind: OperationKind,
     source: DataSource,
 ) -> Result<RecoveryReport, AppError> {
-    let (config, data, options) = (operation.config, operation.data, operation.options);
+    let config = operation.config;
+    let data = operation.data;
+    let options = operation.options;
     let replacement = match kind {
         OperationKind::Migration => ReplacementKind::Migration,
         OperationKind::Reset => ReplacementKind::Reset,
@@ -540,6 +559,7 @@ async fn replace_shared_database(
         OperationKind::Undo => ReplacementKind::Undo,
         OperationKind::Restore => ReplacementKind::Restore,
     };
+
     let had_data = !matches!(data_state(data), Ok(DataState::Absent | DataState::NeverInitialized));
     let done = match shared_database::begin_replacing(config, data, replacement).await {
         Ok(()) => Box::pin(source.replace_data(operation, kind)).await,
@@ -550,6 +570,7 @@ async fn replace_shared_database(
     {
         log_failure!(warn, failure.to_report(), "cannot clean up after the failed operation");
     }
+
     // If anything fails after the local data has been replaced, the next start finishes the operation.
     let report = done?;
     shared_database::finish_replacing(config, data).await?;

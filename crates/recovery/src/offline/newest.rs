@@ -23,6 +23,7 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
     if is_chosen || !options.intent.wants_newest() {
         return Ok(name.to_owned());
     }
+
     let request = AssessRequest {
         access: BackupAccess { is_bucket_only: config.snapshot.s3.is_asked, ..BackupAccess::default() },
         needs_backups: true,
@@ -37,6 +38,7 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
     if found.situation.activity == ServerActivity::Serving {
         found.newer_own_data = None;
     }
+
     let Some(newest) = &found.newest else {
         // The search for the name explains in more detail why there is nothing.
         return match found.backups_failure {
@@ -44,6 +46,7 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
             _ => Ok(name.to_owned()),
         };
     };
+
     if options.intent.stops_at(RestoreObstacle::NewerData)
         && let Some(&obstacle) = obstacles(&found).first()
     {
@@ -52,6 +55,7 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
         let accept = config.invocation.restore_action(&[source, "--accept-loss"]);
         return Err(with_override(obstacle.clone(), newest, accept).into());
     }
+
     Ok(if name == LATEST || found.is_archive_end { name } else { newest }.to_owned())
 }
 

@@ -90,7 +90,8 @@ async fn query_configured_servers(config: &Config) -> Vec<ConfiguredServer> {
 /// Returns the command line that repeats this operation with `--force`.
 fn forced_command(config: &Config, options: &RecoveryOptions) -> String {
     let migrate = |arguments: String| {
-        let (command, flags) = (config.invocation.command("datastore migrate"), config.invocation.server_flags());
+        let command = config.invocation.command("datastore migrate");
+        let flags = config.invocation.server_flags();
         format!("{command}{flags} {arguments} --force")
     };
     let act = match &options.action {
@@ -141,13 +142,16 @@ impl PeerCheck {
         if binary::datastore(config, data).is_shared() {
             return Ok(Self::default());
         }
+
         let force = options.intent.is_forced();
         if !force {
             crate::adopt::require_unmanaged_stopped(&record_file::load(data)?.unwrap_or_default()).await?;
         }
+
         let mut peers = Self::survey(config, data, !force).await?;
         // An undo counts as a restore, because it also replaces the data.
-        let (is_restore, again) = (kind != OperationKind::Reset, forced_command(config, options));
+        let is_restore = kind != OperationKind::Reset;
+        let again = forced_command(config, options);
         if !peers.configured_serving.is_empty() && !force {
             return Err(ResetRefusal::HasQuorum { nodes: peers.configured_serving, is_restore, again }.into());
         }
@@ -156,6 +160,7 @@ impl PeerCheck {
         {
             return Err(newer.into());
         }
+
         // The operator has given up any newer data on an excluded server.
         let mut answers = peers.answers.clone();
         for answer in answers.iter_mut().filter(|answer| options.excluded.contains(&answer.node)) {
@@ -168,13 +173,17 @@ impl PeerCheck {
             }
             Ok(()) => {}
         }
+
         Ok(peers)
     }
 
     /// Collects the other servers' responses. If `is_patient` is set, it waits for slow servers and for an election.
     pub(super) async fn survey(config: &Config, data: &DataDir, is_patient: bool) -> Result<Self, AppError> {
-        let record = record_file::load(data)?.filter(ClusterRecord::was_healthy);
-        let record = record.filter(|_| config.servers.is_empty() || !crate::first_start::is_unused(data, false));
+        let mut record = record_file::load(data)?.filter(ClusterRecord::was_healthy);
+        if record.is_some() && !config.servers.is_empty() && crate::first_start::is_unused(data, false) {
+            record = None;
+        }
+
         let Some(record) = record else {
             let mut peers = Self::default();
             for server in query_configured_servers(config).await {
@@ -186,18 +195,23 @@ impl PeerCheck {
             }
             return Ok(peers);
         };
-        let (servers, former) = (survey::other_servers(config, Some(&record)), survey::former_servers(&record));
+
+        let servers = survey::other_servers(config, Some(&record));
+        let former = survey::former_servers(&record);
         if servers.is_empty() && former.is_empty() {
             return Ok(Self::default());
         }
+
         // If the data is damaged, its log is left out of the comparison.
         let has_log = has_data(data) || crate::vote::previous_member(data).is_some();
         let own = survey::own_member_lenient(data, &record, has_log).await?;
         let request = SurveyRequest { with_last_entry: true, ..SurveyRequest::of(&record.member_id, &own) };
+
         let begun = clock::monotonic();
         let mut survey = loop {
             let mut survey = ClusterSurvey::new(config);
             survey.query(data, &servers, &former, &request, |_| false).await;
+
             // If enough servers are running for a quorum, they may be electing a new leader because this server has
             // just been stopped.
             let is_electing = reset_check::may_get_quorum(&own, &survey.answers(), record.member_count());
@@ -207,10 +221,13 @@ impl PeerCheck {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
+
         let mut silent = reset_check::silent(&record, |url| {
             url.parse().is_ok_and(|url: ServerUrl| !survey.is_missing_any(std::slice::from_ref(&url)))
         });
-        let (urls, answers, newer_cas) = (survey.reset_recipients(&own), survey.answers(), survey.newer_cas.take());
+        let urls = survey.reset_recipients(&own);
+        let answers = survey.answers();
+        let newer_cas = survey.newer_cas.take();
         // The record lacks the control URL of a server that has only just joined.
         silent.retain(|node| !answers.iter().any(|answer| answer.node == *node && answer.cluster_id == own.cluster_id));
         Ok(Self { own, answers, urls, silent, newer_cas, ..Self::default() })
@@ -274,6 +291,7 @@ impl NotifiedPeers {
         if peers.urls.is_empty() {
             return Ok(Self::default());
         }
+
         let of_data = data.clone();
         let tls = blocking(move || ClientTls::launcher(&of_data)).await?;
         let mut others = Self {
@@ -287,6 +305,7 @@ impl NotifiedPeers {
                 is_forced,
             }),
         };
+
         for url in &peers.urls {
             match others.send(url, false).await {
                 Ok(()) => others.announced.push(url.clone()),
@@ -306,16 +325,20 @@ impl NotifiedPeers {
                     if ![ErrorCode::NoSpace, ErrorCode::ReadOnlyFileSystem, ErrorCode::WriteFailed].contains(&code) {
                         return Err(error.into());
                     }
-                    let (url, force) = (url.clone(), forced_command(config, options));
+                    let url = url.clone();
+                    let force = forced_command(config, options);
                     return Err(AnnouncementNotRecorded { url, force, code, source: error }.into());
                 }
             }
         }
+
         Ok(others)
     }
 
     async fn send(&self, url: &ServerUrl, is_withdrawn: bool) -> Result<(), RemoteError> {
-        let (Some(credentials), Some(request)) = (&self.credentials, &self.request) else { return Ok(()) };
+        let Some(credentials) = &self.credentials else { return Ok(()) };
+        let Some(request) = &self.request else { return Ok(()) };
+
         let request = AnnounceRequest { is_withdrawn, ..request.clone() };
         RemoteConnection::open(url, credentials).await?.post(endpoints::ANNOUNCE_RESET, &request).await
     }

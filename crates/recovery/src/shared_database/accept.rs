@@ -28,10 +28,12 @@ pub(crate) async fn accept_database(
     data: &DataDir,
     is_dry_run: bool,
 ) -> Result<RecoveryReport, AppError> {
-    let (database, member) = (access::configured_database(config)?, data.etcd_member());
+    let database = access::configured_database(config)?;
+    let member = data.etcd_member();
     if cluster_id_in(&database).await?.is_none() {
         return Err(SharedRefusal::Empty(config.invocation.clone()).into());
     }
+
     let serving = vec![format!("the cluster in the database at {}", database.place())];
     let mut report =
         RecoveryReport { is_rejoin: true, serving, datastore: database.datastore(), ..RecoveryReport::default() };
@@ -43,19 +45,23 @@ pub(crate) async fn accept_database(
         );
         return Ok(report);
     }
+
     let has_copy = member.join(SQLITE_FILE).exists();
     // An earlier attempt may have retired the copy before it could bump the revision.
     let retired = retired::list(data).into_iter().next().and_then(|old| old.revision).unwrap_or(0);
     let seen = revision_in_use(data).max(retired);
+
     let replaced = async {
         let old = local_copy::read_history(&member).ok();
         let seen = old.as_ref().map_or(seen, |old| old.version.revision.max(seen));
+
         // Until the two copies have been compared, assume that the old copy has writes that the database lacks.
         let kept = has_copy
             .then(|| set_aside::move_aside(&member, database.datastore(), CopyVerdict::Ahead(0)))
             .transpose()?;
         catch_up(config, data, &database).await?;
         let new = local_copy::read_history(&member)?;
+
         let verdict = kept.map(|kept| local_copy::judge_replaced(&member, &kept, old.as_ref())).transpose()?;
         let verdict = verdict.unwrap_or(CopyVerdict::Damaged);
         match verdict {
@@ -66,6 +72,7 @@ pub(crate) async fn accept_database(
                 report.notes.push(bump_revision(&member, &database, bump).await?);
             }
         }
+
         if verdict == CopyVerdict::Unrelated || !has_copy {
             // The next start must use the token to get the cluster's certificates.
             set_aside::discard(&member)?;
@@ -73,10 +80,16 @@ pub(crate) async fn accept_database(
         }
         Ok(if verdict == CopyVerdict::Unrelated { CopyVerdict::Ahead(0) } else { verdict })
     };
+
     if let CopyVerdict::Ahead(writes) = modify_copy(data, replaced).await? {
         report.notes.push(format!("this server's data has {} that the database does not have", lacking(writes)));
     }
-    report.old = retired::list(data).into_iter().next().filter(|_| has_copy).map(|old| old.path);
+
+    if let Some(old) = retired::list(data).into_iter().next()
+        && has_copy
+    {
+        report.old = Some(old.path);
+    }
     Ok(report)
 }
 

@@ -177,7 +177,8 @@ pub(super) async fn modify_copy<T>(
 
 /// Opens the copy in the directory `member`, and applies all journal entries that it lacks.
 pub(super) async fn open_copy(member: &Path, database: &DatabaseHandle) -> Result<Engine, SharedAccessError> {
-    let (member, database) = (member.to_path_buf(), database.clone());
+    let member = member.to_path_buf();
+    let database = database.clone();
     let opened =
         blocking(move || Engine::open_replica(&member, OFFLINE_SETTINGS, database, ServerMetadata::default())).await;
     Ok(opened.map_err(|_| EngineError::Stopped)??)
@@ -190,7 +191,8 @@ pub(super) async fn open_own_copy(
     name: &str,
     database: &DatabaseHandle,
 ) -> Result<Option<Engine>, SharedAccessError> {
-    let (member, peer_urls) = (config.data().etcd_member(), [ListenAddresses::peer_url(config)]);
+    let member = config.data().etcd_member();
+    let peer_urls = [ListenAddresses::peer_url(config)];
     let open = async || {
         if !local_copy::ensure(database, CopySpec { member: &member, name, peer_urls: &peer_urls }).await? {
             return Ok(None);

@@ -165,7 +165,8 @@ async fn is_related(data: &DataDir, database: &DatabaseHandle, cluster: u64) -> 
 ///
 /// An endpoint that leads to two primaries is rejected even with `--force`.
 pub(crate) async fn check_reset(config: &Config, data: &DataDir, options: &RecoveryOptions) -> Result<(), AppError> {
-    let (database, member) = (access::configured_database(config)?, data.etcd_member());
+    let database = access::configured_database(config)?;
+    let member = data.etcd_member();
     local_copy::check_single_primary(&*database).await?;
     let Some(cluster) = cluster_id_in(&database).await? else { return Ok(()) };
     if options.intent.is_forced() {
@@ -191,15 +192,20 @@ pub(crate) async fn check_reset(config: &Config, data: &DataDir, options: &Recov
 /// Compares the database with the local copy, which only counts if `has_copy` is set. Fails if the database cannot be
 /// reached.
 pub(crate) async fn standing(config: &Config, data: &DataDir, has_copy: bool) -> Result<DatabaseStanding, AppError> {
-    let (database, member) = (access::configured_database(config)?, data.etcd_member());
+    let database = access::configured_database(config)?;
+    let member = data.etcd_member();
     local_copy::check_single_primary(&*database).await?;
     let cluster = match cluster_id_in(&database).await {
         Err(failure) if is_damage(&failure) => None,
         cluster => cluster?,
     };
     let Some(cluster) = cluster else { return Ok(DatabaseStanding::Behind) };
-    let copy = local_copy::read_history(&member).ok().filter(|_| has_copy);
-    let Some(copy) = copy else { return Ok(DatabaseStanding::Current) };
+
+    let copy = match local_copy::read_history(&member) {
+        Ok(copy) if has_copy => copy,
+        _ => return Ok(DatabaseStanding::Current),
+    };
+
     let relation = local_copy::relation(&mut *database.tables(), cluster, &member, &copy).await;
     Ok(match relation.map_err(SharedAccessError::from)? {
         CopyRelation::Ahead => DatabaseStanding::Behind,
@@ -259,6 +265,7 @@ pub(crate) async fn prepare_to_leave(
         if cluster_id_in(&database).await?.is_none() {
             return Ok(());
         }
+
         if !options.intent.is_forced() {
             let running = servers::running_except(&mut *database.clone().tables(), &name)
                 .await
@@ -269,11 +276,13 @@ pub(crate) async fn prepare_to_leave(
                 );
             }
         }
+
         if !options.dry_run {
             modify_copy(data, catch_up(config, data, &database)).await?;
         }
         Ok::<_, AppError>(())
     };
+
     match prepared.await.map_err(|failure| failure.to_report()) {
         Ok(()) => Ok(()),
         Err(failure) if options.intent.is_forced() => {

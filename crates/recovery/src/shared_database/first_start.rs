@@ -40,6 +40,7 @@ pub async fn find_data(config: &Config, data: &DataDir, record: Option<&ClusterR
     let database = access::configured_database(config)?;
     let recorded = record.filter(|record| record.was_healthy() && CaBundle::load(data).is_ok());
     let recorded = recorded.and_then(|record| u64::from_str_radix(&record.cluster_id, 16).ok());
+
     let mut waiting = LogThrottle::default();
     loop {
         let found = async {
@@ -49,6 +50,7 @@ pub async fn find_data(config: &Config, data: &DataDir, record: Option<&ClusterR
                 Some(recorded) if recorded == cluster || local_copy::descends_from(tables, recorded).await? => {}
                 _ => return Ok(CopyState::NotJoined),
             }
+
             modify_copy(data, async { Ok(local_copy::mark_as_copy(&data.etcd_member(), database.datastore())?) })
                 .await?;
             tracing::warn!(
@@ -57,6 +59,7 @@ pub async fn find_data(config: &Config, data: &DataDir, record: Option<&ClusterR
             );
             Ok::<_, SharedAccessError>(CopyState::Refetched)
         };
+
         match found.await {
             Err(failure) if failure.is_transient() => log_and_pause(&failure, &mut waiting).await,
             found => return Ok(found?),
@@ -103,6 +106,7 @@ impl FirstStart<'_> {
         let database = access::configured_database(self.config)?;
         let mut waiting = LogThrottle::default();
         let mut unsealed_at = None;
+
         loop {
             let failure = match self.fetch_seals(&database, &mut unsealed_at).await {
                 Ok(DatabaseContents::Seals(seals)) => {
@@ -133,6 +137,7 @@ impl FirstStart<'_> {
                 }
                 Err(failure) => failure,
             };
+
             if !failure.is_transient() && !matches!(failure, SharedAccessError::NoSeal) {
                 return Err(failure.into());
             }

@@ -106,6 +106,7 @@ pub(crate) async fn begin_replacing(
     if cluster.is_some() && replacement == ReplacementKind::Migration {
         return Err(SharedAccessError::Occupied.into());
     }
+
     if let Some(cluster) = cluster
         && data.datastore().is_none_or(Datastore::is_shared)
         && (replacement == ReplacementKind::Restore || is_only_behind(data, &database, cluster).await?)
@@ -129,6 +130,7 @@ pub(crate) async fn begin_replacing(
             _ => return Err(failure.into()),
         }
     }
+
     // Damaged data has no position.
     let before = local_copy::read_history(&data.etcd_member()).ok();
     let intent = ReplacementIntent {
@@ -220,6 +222,7 @@ fn publish<'a>(
             durable::remove_file(&data.replacing())?;
             return Ok(());
         };
+
         let database = access::configured_database(config)?;
         let mut sender =
             ImagePublisher { data, database: &database, intent, present, uploaded: None, tries: 0, conflicts: 0 };
@@ -232,12 +235,14 @@ fn publish<'a>(
                 Err(failure) => return Err(failure.into()),
             }
         };
+
         modify_copy(data, async { Ok(local_copy::adopt(&member, database.datastore(), &manifest)?) }).await?;
         durable::remove_file(&data.replacing())?;
         tracing::info!(
             event = "database-replaced",
             "the shared database now contains this server's data; the other servers will switch to it"
         );
+
         // If this fails, the leader removes the old images later.
         let _ = image::trim_images(&mut *database.tables(), manifest.position.seq).await;
         Ok(())
@@ -251,7 +256,8 @@ async fn abandon(data: &DataDir, database: &DatabaseHandle, intent: &Replacement
         "abandoning an interrupted reset, restore or migration, because other servers have written since; the shared \
          database keeps its data"
     );
-    let (member, datastore) = (data.etcd_member(), database.datastore());
+    let member = data.etcd_member();
+    let datastore = database.datastore();
     let verdict = if intent.keeps_data { CopyVerdict::Ahead(0) } else { CopyVerdict::Abandoned };
     let set_aside = async {
         local_copy::mark_as_copy(&member, datastore)?;
@@ -292,6 +298,7 @@ impl ImagePublisher<'_> {
         self.tries += 1;
         let tables = &mut *self.database.clone().tables();
         tables.prepare().await?;
+
         // Replacing the data a second time would discard what the other servers have written since the first time.
         if let Some(sent) = &self.intent.sent
             && local_copy::has_entry(tables, sent.position).await?
@@ -304,12 +311,14 @@ impl ImagePublisher<'_> {
         {
             return Ok(None);
         }
+
         let uploaded = match self.uploaded.take() {
             Some(uploaded) => uploaded,
             None => self.upload(tables).await?,
         };
         let replaced = self.replace_database_contents(tables, uploaded.clone()).await;
         tables.release().await;
+
         // After a conflict, some of the uploaded rows may be missing.
         let is_conflict =
             |failure: &SharedAccessError| matches!(failure.database_error(), Some(DatabaseError::Conflict(_)));
@@ -318,6 +327,7 @@ impl ImagePublisher<'_> {
         } else {
             self.uploaded = Some(uploaded);
         }
+
         let manifest = replaced?;
         finish_trimming(tables, manifest.position.seq).await?;
         Ok(Some(manifest))
@@ -350,6 +360,7 @@ impl ImagePublisher<'_> {
             Err(DatabaseError::DamagedImage(_) | DatabaseError::Malformed(_)) => None,
             cluster => cluster?,
         };
+
         // The other servers' latest writes belong in the previous data, so that an undo brings them back. A reset skips
         // this and only claims the writes that it keeps. A server with later writes then sets its copy aside and
         // reports them.
@@ -358,23 +369,27 @@ impl ImagePublisher<'_> {
             Some(member) if !self.intent.keeps_data => self.open_and_catch_up(member).await?,
             _ => None,
         };
+
         let is_overtaking = self.conflicts >= MAX_LOCKED_CONFLICTS;
         let locked = tables.lock(if is_overtaking { JournalLock::Nothing } else { JournalLock::Replace }).await;
         if let Some(engine) = following {
             engine.request_catch_up(i64::MAX);
             engine.stop().await;
             locked?;
-            let (known, newest) = (engine.applied_seq(), tables.newest().await?.seq);
+            let known = engine.applied_seq();
+            let newest = tables.newest().await?.seq;
             if known < newest && self.tries < MAX_CATCH_UP_TRIES && !is_overtaking {
                 return Err(DatabaseError::Silent(tables.place()).into());
             }
         } else {
             locked?;
         }
+
         let member = previous;
         let mut previous = member.as_ref().and_then(|member| local_copy::read_history(member).ok());
         if self.intent.is_diverged {
-            let (lineage, cluster) = (&self.present.lineage, self.present.cluster);
+            let lineage = &self.present.lineage;
+            let cluster = self.present.cluster;
             let judge = |(member, previous): (PathBuf, _)| local_copy::judge(lineage, cluster, &member, &previous);
             if let Some(CopyVerdict::Ahead(writes)) = member.zip(previous.take()).map(judge) {
                 retired::mark_newest(self.data, MissingWrites { writes })?;
@@ -383,11 +398,14 @@ impl ImagePublisher<'_> {
         } else if previous.is_some() {
             undone::mark_newest_again(self.data)?;
         }
-        let same_data_as = previous.as_ref().filter(|_| self.intent.keeps_data).map(|previous| previous.position);
+
+        let same_data_as =
+            if self.intent.keeps_data { previous.as_ref().map(|previous| previous.position) } else { None };
         let mut lineage = previous.as_ref().map(|previous| previous.lineage.clone()).unwrap_or_default();
         for cluster in former_cluster.into_iter().chain(previous.map(|previous| previous.cluster)) {
             lineage.add_former_cluster(cluster);
         }
+
         // If another server's reset kept data that the new data also contains, that reset is superseded too.
         let superseded = tables.newest().await?;
         let kept_there = image::manifest(tables, superseded.seq).await?.and_then(|manifest| manifest.same_data_as);
@@ -395,10 +413,13 @@ impl ImagePublisher<'_> {
             lineage.add(superseded, self.present.version);
         }
         lineage.add(uploaded.manifest.position, self.present.version);
-        (uploaded.manifest.lineage, uploaded.manifest.same_data_as) = (lineage, same_data_as);
+
+        uploaded.manifest.lineage = lineage;
+        uploaded.manifest.same_data_as = same_data_as;
         self.intent.sent = Some(uploaded.manifest.clone());
         ReplacementIntent { sent: self.intent.sent.clone(), ..ReplacementIntent::read(self.data).unwrap_or_default() }
             .write(self.data)?;
+
         if is_overtaking {
             uploaded.replace_without_lock(tables, self.present.cluster).await?;
         } else {
@@ -410,7 +431,12 @@ impl ImagePublisher<'_> {
 
     /// Returns the `member` directory of the copy that the operation retired, if there was one.
     fn previous_copy(&self) -> Option<PathBuf> {
-        let newest = retired::list(self.data).into_iter().next().filter(|_| self.intent.position.seq > 0)?;
+        let newest = retired::list(self.data).into_iter().next()?;
+        let had_copy = self.intent.position.seq > 0;
+        if !had_copy {
+            return None;
+        }
+
         let member = export::retired_member(self.data, &newest.path).ok()?;
         datadir::datastore_of(&member).ok()??.is_shared().then(|| member.path().to_path_buf())
     }

@@ -116,12 +116,16 @@ async fn nothing_found(
     if let Some((gap, advice)) = start.zip(referral) {
         return ArchiveGapError { gap: Box::new(gap.clone()), advice }.into();
     }
+
     let is_limited = filter.has_start() || has_end(filter);
     let keys = format!("{}{}", request.scope.describe(), if is_limited { " in that period" } else { "" });
     if let Some((key, change)) = &found.last_update {
-        let (key, time, revert) = (shortened_key(key), zoned_second(change.time.ms), request.revert_command(change));
+        let key = shortened_key(key);
+        let time = zoned_second(change.time.ms);
+        let revert = request.revert_command(change);
         return UndeleteRefusal::Overwritten { keys, key, time, revert }.into();
     }
+
     let earlier = start.and_then(|gap| reader.catalog.graph.history(&gap.timeline).past.get(1).cloned());
     let newest = reader.changes(&ChangeFilter { limit: 1, ..filter.clone() }).await.ok();
     let discarded = newest.and_then(|list| list.revisions.into_iter().find(|change| change.is_discarded));
@@ -131,6 +135,7 @@ async fn nothing_found(
             ". To search the data from before the last reset or restore, which may have been discarded, run: {search}"
         )
     });
+
     let since = start.map(|gap| format!(" since {}", zoned_second(gap.to_ms))).unwrap_or_default();
     let extend = if is_limited { "extend the period, or " } else { "" };
     let advice = format!("{extend}{}{}", request.spelling_advice(&period.flags()), earlier.unwrap_or_default());
@@ -157,6 +162,7 @@ async fn cut_off_notes(
         last_revision + 1..=*ChangeFilter::default().revisions.end(),
         last_ms..=last_ms.saturating_add(MAX_PAUSE_MS),
     );
+
     let mut notes = Vec::new();
     for (is_limited, outside, place) in
         [(filter.has_start(), earlier, "before --since"), (has_end(filter), later, "after --until")]
@@ -191,21 +197,25 @@ pub async fn search(request: &RepairRequest<'_>, options: UndeleteOptions<'_>) -
             request.frontend.warn(&warning);
         }
     }
+
     let goal = if options.all_deletions { SearchGoal::AllDeletions } else { SearchGoal::LastDeletion };
     let progress = &mut request.frontend.show_progress("reading the archive");
     let query = request.query(&filter, datastore.as_ref());
     let found = Box::pin(reader.search_history(query, goal, Some(replay), progress)).await?;
+
     // The start of the archive only hides something if a deletion or the period reaches it.
     let is_relevant =
         |gap: &&HistoryGap| gap.kind != GapKind::Start || found.selected.is_some() || reader.unusable_files().is_some();
     let gaps: Vec<HistoryGap> = found.gaps.iter().filter(is_relevant).cloned().collect();
     let mut notes = request.check_gaps(reader, &gaps, &filter).await?;
+
     let timeline_of = |revision| found.timeline_of(revision).cloned();
     let selected =
         found.selected.and_then(|one| Some((one, timeline_of(one.last_revision)?, timeline_of(one.first_revision)?)));
     let Some((deletion, timeline, first_timeline)) = selected else {
         return Err(nothing_found(request, options.period, reader, &filter, &found).await);
     };
+
     match found.lost {
         0 => {}
         lost if request.accepts_gaps => {
@@ -213,11 +223,13 @@ pub async fn search(request: &RepairRequest<'_>, options: UndeleteOptions<'_>) -
         }
         lost => return Err(UndeleteRefusal::NoValues(lost).into()),
     }
+
     let before = ArchivePoint { timeline: first_timeline, revision: deletion.first_revision - 1 };
     let state = match found.namespace.as_ref().or(filter.namespace.as_ref()) {
         Some(_) => Some(Box::pin(reader.open_state(&before, &before.to_string(), replay, progress)).await?),
         None => None,
     };
+
     notes.extend(cut_off_notes(reader, &filter, &timeline, &deletion).await);
     notes.extend(reader.notes());
     Ok(ArchivedDeletion { found, deletion, timeline, before, state, notes })
@@ -234,6 +246,7 @@ fn related_notes(
     if found.has_later_expiries {
         notes.push("later deletions were passed over, because all of their keys had leases".to_owned());
     }
+
     if let Some((newest, oldest)) = found.others.first().zip(found.others.last()) {
         let limits = if request.scope.namespace.is_some() {
             format!(" --until={}:{timeline}", newest.last_revision)
@@ -250,12 +263,14 @@ fn related_notes(
             request.command(&format!("{limits} --dry-run"))
         ));
     }
+
     if let Some(from) = found.others_from_ms {
         notes.push(format!(
             "the search for earlier deletions ended at {}. To search further back, add --since",
             zoned_second(from)
         ));
     }
+
     if found.may_have_others && options.period.has_start() {
         notes.push("the archive has a gap in that period, which may hide further deletions".to_owned());
     }
@@ -292,16 +307,21 @@ fn choices_if_mixed(
 ) -> Option<Vec<String>> {
     /// With more directories than this, a list of commands would not help.
     const MAX_DIRECTORIES: usize = 4;
+
     if !shape.seems_mixed(deletion, plan.keys.values().map(|saved| saved.create_revision).max()?) {
         return None;
     }
-    let (limits, largest, mut directories) =
-        (exact_limits(timeline, deletion), shape.largest, BTreeMap::<_, usize>::new());
+
+    let limits = exact_limits(timeline, deletion);
+    let largest = shape.largest;
+    let mut directories = BTreeMap::<_, usize>::new();
     for key in plan.keys.keys() {
         let end = key.iter().enumerate().skip(request.scope.prefix.len() + 1).find(|(_, byte)| **byte == b'/');
         *directories.entry(&key[..end.map_or(key.len(), |(at, _)| at + 1)]).or_default() += 1;
     }
-    let (keys, only) = (plural(largest.keys, "key"), request.command(&exact_limits(timeline, &largest)));
+
+    let keys = plural(largest.keys, "key");
+    let only = request.command(&exact_limits(timeline, &largest));
     let mut choices = vec![format!("For only the {keys} last deleted at {}, run: {only}", zoned_time(largest.last_ms))];
     if (2..=MAX_DIRECTORIES).contains(&directories.len()) && request.scope.namespace.is_none() {
         choices.extend(directories.into_iter().map(|(prefix, count)| {
@@ -330,6 +350,7 @@ pub fn plan(
     let ArchivedDeletion { mut found, deletion, timeline, before, state, mut notes } = archived;
     let is_late = found.is_late;
     notes.extend(count_keys_outside_namespace(request, &mut found)?);
+
     let selection = found.namespace.as_deref().map_or_else(|| request.scope.selection(), KeySelection::of_namespace);
     let whole_namespace = found.namespace.as_ref().and(state.as_ref());
     let keys = if let Some(ArchivedState { file, revision }) = whole_namespace {
@@ -338,11 +359,13 @@ pub fn plan(
     } else {
         found.keys().map_err(browse_error(found.values.path()))?
     };
+
     if let Some(ArchivedState { file, revision }) = &state {
         let values: &dyn ValueSource = if whole_namespace.is_some() { file } else { &found.values };
         let checked = deletion_check::check(file, values, &keys, writer, &selection, *revision);
         notes.extend(checked.map_err(|failure| request.with_guard_advice(failure, &before.to_string(), &selection))?);
     }
+
     // A key may have been written again after the first of the deletions.
     let source_of = |saved: &SnapshotValue| match found.timeline_of(saved.mod_revision) {
         Some(timeline) if saved.mod_revision > before.revision => {
@@ -352,21 +375,27 @@ pub fn plan(
     };
     let leased = keys.iter().filter(|(_, saved)| saved.lease != 0);
     let leased: BTreeMap<_, _> = leased.map(|(key, saved)| (key.clone(), source_of(saved))).collect();
+
     let values: Box<dyn ValueSource> = match found.namespace.as_ref().and(state) {
         Some(state) => Box::new(state.file),
         None => Box::new(found.values),
     };
+
     let wanted = RepairPlan::new(RepairPolicy::Undelete, &selection, keys, None, writer)?;
     notes.extend(related);
     let source = wanted.leased.first().and_then(|key| leased.get(key)).unwrap_or(&before);
     notes.extend(leased_note(request, &wanted, &source.to_string()));
+
     let is_later = |(_, change): &(Vec<u8>, FoundChange)| change.point.revision > deletion.last_revision;
     if wanted.keys.is_empty()
         && let Some((key, change)) = found.last_update.filter(is_later)
     {
-        let (key, time, revert) = (shortened_key(&key), zoned_second(change.time.ms), request.revert_command(&change));
+        let key = shortened_key(&key);
+        let time = zoned_second(change.time.ms);
+        let revert = request.revert_command(&change);
         notes.push(format!("{key} was overwritten at {time}. To put the previous value back: {revert}"));
     }
+
     let Deletion { first_revision: first, last_revision: last, last_ms, .. } = deletion;
     let revisions = if first == last { format!("revision {last}") } else { format!("revisions {first} to {last}") };
     let age = format_ago(last_ms / 1000, clock::unix_seconds(clock::now()));
@@ -377,6 +406,7 @@ pub fn plan(
         (false, false) => "at".to_owned(),
     };
     let heading = format!("{since} {} ({age}), in {revisions}", zoned_time(last_ms));
+
     if found.namespace.is_none()
         && !options.all_deletions
         && let Some(choices) = choices_if_mixed(request, &timeline, &deletion, &found.shape, &wanted)
@@ -387,6 +417,7 @@ pub fn plan(
         let choices = choices.join(". ");
         notes.push(format!("an application's routine deletions seem to be among these keys. {choices}"));
     }
+
     Ok(UndeletePlan {
         heading,
         limits: exact_limits(&timeline, &deletion) + if options.all_deletions { " --all-deletions" } else { "" },

@@ -174,7 +174,8 @@ impl RepairRequest<'_> {
     /// Returns the command that prints the value of `key` in the snapshot or at the moment `source`.
     #[must_use]
     pub fn get_command(&self, source: &str, key: &[u8]) -> String {
-        let (get, key) = (self.config.invocation.command("etcd-snapshot get"), selection_arguments(key, None));
+        let get = self.config.invocation.command("etcd-snapshot get");
+        let key = selection_arguments(key, None);
         format!("{get}{} {} {key}", self.store_flags, quote(source))
     }
 
@@ -222,8 +223,10 @@ impl RepairRequest<'_> {
 
     /// Has the server store its pending changes, and lists the archive.
     pub(super) async fn open(&self) -> Result<OpenArchive, AppError> {
-        let ((freshness, timeline), begun) = (self.frontend.flush().await, clock::monotonic());
-        let (locator, mut progress) = (self.frontend.open_stores(), None);
+        let (freshness, timeline) = self.frontend.flush().await;
+        let begun = clock::monotonic();
+        let locator = self.frontend.open_stores();
+        let mut progress = None;
         let mut reader = ArchiveReader::open(&locator).await?;
         while freshness == ArchiveFreshness::Current
             && is_timeline_new(&reader)
@@ -254,13 +257,15 @@ impl RepairRequest<'_> {
         gaps: &[HistoryGap],
         filter: &ChangeFilter,
     ) -> Result<Vec<String>, AppError> {
-        let (Some(gap), false) = (gaps.first(), self.accepts_gaps) else {
+        if self.accepts_gaps {
             let note = |gap: &HistoryGap| match gap.kind {
                 GapKind::Late => format!("{gap}, so the list may include unrelated changes"),
                 _ => format!("{gap}, so keys may be missing or have outdated values"),
             };
             return Ok(gaps.iter().map(note).collect());
-        };
+        }
+        let Some(gap) = gaps.first() else { return Ok(Vec::new()) };
+
         let unusable = reader.unusable_files().map(|error| ErrorReport::of(&error));
         let advice = match self.referral(gap, filter).await {
             Some(referral) => referral,
@@ -282,6 +287,7 @@ impl RepairRequest<'_> {
             }
             None => "no other server that responds has those changes".to_owned(),
         };
+
         let mut report = ErrorReport::of(&ArchiveGapError { gap: Box::new(gap.clone()), advice });
         report.because.extend(reader.catalog.bucket_failure.iter().map(ErrorReport::message_with_causes));
         if let Some(unusable) = unusable {

@@ -59,6 +59,7 @@ pub fn plan(
         let (source, file) = open(&snapshot.name)?;
         let keys = browse::list_matching(&file, |key| selection.contains(key), None, ValueDetail::Length);
         let keys = keys.map_err(browse_error(&file.path))?;
+
         let mut notes = deletion_check::check(&file, &file, &keys, writer, &selection, None)
             .map_err(|failure| request.with_guard_advice(failure, &snapshot.name, &selection))?;
         let mut wanted = RepairPlan::new(RepairPolicy::Undelete, &selection, keys, None, writer)?;
@@ -71,13 +72,17 @@ pub fn plan(
             }
             true => continue,
         };
+
         let age = format_ago(snapshot.created_ms / 1000, clock::unix_seconds(clock::now()));
         let heading = format!("since the snapshot {}, which was taken {age}", snapshot.name);
         // Most of the existing keys were never deleted.
         wanted.existing.clear();
         notes.push(note.to_owned());
         notes.extend(leased_note(request, &wanted, &snapshot.name));
-        let (values, limits, others) = (Box::new(file), String::new(), Vec::new());
+
+        let values = Box::new(file);
+        let limits = String::new();
+        let others = Vec::new();
         return Ok(UndeletePlan {
             deletion: None,
             limits,
@@ -90,6 +95,7 @@ pub fn plan(
             notes,
         });
     }
+
     Err(NoMissingKeys {
         searched: snapshots.len(),
         keys: request.scope.describe(),

@@ -101,30 +101,36 @@ impl RevertTarget {
         let selection = args.selection(request);
         let named = KeySelection { excepted: BTreeSet::new(), ..selection.clone() };
         let mut earlier = self.state.list(&named, ValueDetail::Digest)?;
+
         if let EarlierState::Archived(ArchivedState { file, revision }) = &self.state {
             let notes = deletion_check::check(file, file, &earlier, writer, &named, *revision);
             self.notes
                 .extend(notes.map_err(|failure| request.with_guard_advice(failure, &self.point.to_string(), &named))?);
         }
+
         let until = self.until.as_ref().map(|(_, keys)| keys);
         let had_keys = !earlier.is_empty() || until.is_some_and(|keys| keys.keys().any(|key| named.contains(key)));
         if args.may_be_key && earlier.len() > 1 && earlier.contains_key(&request.scope.prefix) {
             self.notes
                 .push("with --to, longer keys are selected too. To revert only the named key, add --exact".into());
         }
+
         for key in &selection.excepted {
             let existed = earlier.remove(key).is_some() || until.is_some_and(|keys| keys.contains_key(key));
             if !(existed || (request.scope.selection().contains(key) && writer.read_value(key)?.is_some())) {
                 return Err(TargetError::UnknownException(shortened_key(key)).into());
             }
         }
+
         let flags = self.flags_until(args, &writer.head(&request.scope.prefix)?);
         let policy = if args.delete_created { RepairPolicy::RevertAndDelete } else { RepairPolicy::Revert };
         let plan = RepairPlan::new(policy, &selection, earlier, until, writer)?;
+
         // Keys that were created and deleted since are not a typo, and a revert that has deleted them can be repeated.
         let has_keys = !(plan.surplus.is_empty() && plan.kept_created.is_empty() && plan.leased.is_empty());
         if !had_keys && !has_keys && !self.has_later_changes {
-            let (keys, revision) = (request.scope.describe(), self.point.revision);
+            let keys = request.scope.describe();
+            let revision = self.point.revision;
             if args.is_exact {
                 let keys = format!("named exactly {}", shortened_key(&request.scope.prefix));
                 let advice = "check the spelling. To select a prefix, omit --exact".to_owned();
@@ -134,6 +140,7 @@ impl RevertTarget {
                 TargetError::NoKeys { keys, revision, advice: request.spelling_advice(&self.flags(args)) }.into()
             );
         }
+
         Ok((plan, flags))
     }
 
@@ -211,9 +218,10 @@ async fn before_last_change(
     args: &RevertOptions<'_>,
     archive: &mut OpenArchive,
 ) -> Result<FoundPoint, AppError> {
-    let (OpenArchive { reader, datastore, options, .. }, KeySelection { is_exact, excepted, .. }) =
-        (archive, args.selection(request));
+    let OpenArchive { reader, datastore, options, .. } = archive;
+    let KeySelection { is_exact, excepted, .. } = args.selection(request);
     let filter = ChangeFilter { is_exact, excepted, ..request.scope.filter() };
+
     let progress = &mut request.frontend.show_progress("reading the archive");
     let mut found = Box::pin(reader.search_history(
         request.query(&filter, datastore.as_ref()),
@@ -222,9 +230,11 @@ async fn before_last_change(
         progress,
     ))
     .await?;
+
     let is_searched = found.last_change.is_none() && reader.unusable_files().is_none();
     let start = found.gaps.pop_if(|gap| gap.kind == GapKind::Start && is_searched);
     let notes = request.check_gaps(reader, &found.gaps, &filter).await?;
+
     let Some(FoundChange { point: last, time }) = found.last_change else {
         if let Some(gap) = start
             && let Some(advice) = request.referral(&gap, &filter).await
@@ -235,6 +245,7 @@ async fn before_last_change(
             TargetError::NoChange { keys: request.scope.describe(), advice: request.spelling_advice("") }.into()
         );
     };
+
     let ArchivePoint { timeline, revision } = last;
     let description = format!(
         "revision {}, just before the last change, which was made {} {} ({})",
@@ -260,8 +271,10 @@ async fn at_moment(
     typed: &str,
     flags_with: &dyn Fn(&str) -> String,
 ) -> Result<FoundPoint, AppError> {
-    let (reader, shown) = (&mut archive.reader, escape_control(typed.trim()));
+    let reader = &mut archive.reader;
+    let shown = escape_control(typed.trim());
     let moment = &local_moment::parse(typed)?;
+
     let point = if let ArchivePosition::Revision(revision) = moment.position {
         // A revision can be on several timelines, or only be in the history of a later base.
         let history = reader.select(moment.timeline.as_ref(), &shown)?;
@@ -276,17 +289,21 @@ async fn at_moment(
     } else {
         reader.resolve(moment, &shown, archive.freshness).await?
     };
+
     if moment.timeline.is_none() && is_discarded(reader, &point) {
         let command = request.command(&flags_with(&exact_moment(&point)));
         return Err(TargetError::Discarded { moment: shown, command }.into());
     }
+
     if !request.accepts_gaps {
         reader.uncertainty(&point, &shown).map_or(Ok(()), Err)?;
-        let (data, ArchivePoint { timeline, revision }) = (&request.config.data(), &point);
+        let data = &request.config.data();
+        let ArchivePoint { timeline, revision } = &point;
         if reader.is_past_end {
             other_archives::check_end(data, moment, &timeline.cluster_id, *revision).await?;
         }
     }
+
     let description = match moment.position {
         ArchivePosition::Time(ms) => format!("revision {}, which was current at {}", point.revision, zoned_second(ms)),
         _ => format!("revision {}", point.revision),
@@ -301,11 +318,13 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
             archive.reader.changes(&ChangeFilter { is_exact: true, limit: 0, ..request.scope.filter() }).await?;
         request.matching = if changes.has_more { KeyMatch::Key } else { KeyMatch::Prefix };
     }
+
     let with_start = |to: &str| args.flags_between(to, args.until);
     let FoundPoint { point, mut description, mut notes } = match args.to {
         Some(to) => Box::pin(at_moment(request, &mut archive, to, &with_start)).await?,
         None => Box::pin(before_last_change(request, args, &mut archive)).await?,
     };
+
     let with_end = |until: &str| args.flags_between(&exact_moment(&point), Some(until));
     let end = match args.until {
         Some(until) => Some(Box::pin(at_moment(request, &mut archive, until, &with_end)).await?.point),
@@ -317,17 +336,21 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
             Some(ArchivePoint { revision: point.revision + 1, ..point.clone() })
         }
     };
+
     let mut progress = request.frontend.show_progress("reading the earlier values");
     let head = archive.reader.select(None, "the archive").map_or_else(|_| point.timeline.clone(), |found| found.head);
     let selection = KeySelection { excepted: BTreeSet::new(), ..args.selection(request) };
     let mut open_state =
         async |point: &ArchivePoint| Box::pin(EarlierState::open(&mut archive, point, &selection, &mut progress)).await;
-    let (mut state, mut until) = (None, None);
+
+    let mut state = None;
+    let mut until = None;
     if let Some(end) = end {
         // The current timeline can have lower revisions than a timeline that it has replaced.
         if end.revision <= point.revision && (end.timeline != head || point.timeline == head) {
             return Err(TargetError::EmptyPeriod.into());
         }
+
         let later = open_state(&end).await?;
         until = Some((end.clone(), later.list(&selection, ValueDetail::Length)?));
         if args.to.is_some() {
@@ -337,6 +360,7 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
         }
     }
     let state = if let Some(state) = state { state } else { open_state(&point).await? };
+
     let reader = &mut archive.reader;
     notes.extend(reader.notes());
     let mut has_later_changes = args.to.is_none();
@@ -345,6 +369,7 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
             ChangeFilter { revisions: point.revision + 1..=request.live.revision, limit: 1, ..request.scope.filter() };
         has_later_changes = reader.changes(&later).await.is_ok_and(|list| !list.revisions.is_empty());
     }
+
     Ok(RevertTarget { point, state, until, description, head, has_later_changes, notes })
 }
 
