@@ -55,6 +55,7 @@ impl CopyBackSummary {
             if self.dry_run { ("nothing was written; would copy", "would skip") } else { ("copied", "skipped") };
         let written = self.copied + self.overwritten;
         let mut text = format!("{copy} {} ({})", plural(written, "key"), format_bytes(self.bytes));
+
         if self.overwritten > 0 {
             let _ = write!(text, ", overwriting {}", plural(self.overwritten, "existing key"));
         }
@@ -64,6 +65,7 @@ impl CopyBackSummary {
         if self.existing > 0 {
             let _ = write!(text, "; {skip} {}", plural(self.existing, "existing key"));
         }
+
         let ended = self.finished_keys() + self.unknown + self.too_large.len();
         for (what, count) in [
             ("unconfirmed because etcd did not respond", self.unknown),
@@ -73,6 +75,7 @@ impl CopyBackSummary {
                 let _ = write!(text, "; {} {what}", plural(count, "key"));
             }
         }
+
         text
     }
 }

@@ -50,17 +50,20 @@ impl HealthSummary {
             let (size, in_use) = sizes.fold((member.db_size, member.db_in_use), Ord::max);
             DatabaseUsage { size: size.unsigned_abs(), in_use: in_use.unsigned_abs(), quota: member.db_quota }
         });
+
         let snapshots = others().flat_map(|server| &server.last_snapshot).chain(&status.snapshots.last_good);
         let uploads = status.snapshots.s3.iter().flat_map(|s3| {
             let all = others().flat_map(|server| &server.last_upload).chain(&s3.last);
             all.filter(|upload| upload.name.starts_with(&s3.place))
         });
+
         let windows = status.archive.iter().flat_map(|archive| {
             let all = archive.s3.iter().chain([&archive.local]).flat_map(|store| &store.windows);
             all.filter(|window| {
                 archive.timeline.iter().chain(&archive.earlier_timelines).any(|own| *own == window.timeline)
             })
         });
+
         Self {
             condition: status.condition(),
             causes: merge_consequences(&status.problems),
@@ -102,12 +105,14 @@ fn describe_writes(status: &ServerStatus) -> &'static str {
         OperationUndecided,
     };
     let has_any = |codes: &[ErrorCode]| status.problems.iter().any(|problem| codes.contains(&problem.code));
+
     // A stalled member still answers reads until the first write arrives.
     let is_leader = |node: &str| status.servers.iter().any(|one| one.node == node && one.role == MemberRole::Leader);
     let stalls = status.problems.iter().filter(|problem| problem.code == MemberStalled);
     let stalled: Vec<&str> = stalls.filter_map(|problem| problem.about.as_deref()).collect();
     let may_hang = stalled.iter().any(|node| *node == status.node || is_leader(node))
         || (!stalled.is_empty() && status.size.reachable < status.size.quorum + stalled.len());
+
     if has_any(&[NoQuorum, EtcdNotServing, AlarmNoSpace, AlarmCorrupt, OperationUndecided]) {
         "clients cannot write to this server"
     } else if status.condition() == HealthCondition::Unhealthy {

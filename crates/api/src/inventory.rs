@@ -139,6 +139,7 @@ impl SnapshotCopy {
             .verification
             .as_ref()
             .map_or_else(|| SnapshotStatus::Unverified.into(), VerificationResult::outcome);
+
         Self {
             location,
             encrypted: appears_encrypted(&manifest.name, manifest.encryption.is_some()),
@@ -288,7 +289,10 @@ pub fn group(copies: impl IntoIterator<Item = SnapshotCopy>) -> Vec<InventoryEnt
         let is_same = |index: &usize| all[*index].copies.iter().all(|known| known.is_copy_of(&copy));
         let index = named.iter().copied().find(is_same).unwrap_or(all.len());
         if index == all.len() {
-            let (name, at, size, is_namesake) = (copy.name.clone(), copy.taken_at, copy.size, !named.is_empty());
+            let name = copy.name.clone();
+            let at = copy.taken_at;
+            let size = copy.size;
+            let is_namesake = !named.is_empty();
             all.push(InventoryEntry { name, at, size, is_namesake, ..InventoryEntry::default() });
             named.push(index);
         }

@@ -182,6 +182,7 @@ impl CopyKeysRequest {
         let at = |revision: i64| quote(&format!("{revision}{timeline}"));
         let undone = self.revision.map(|before| before.saturating_add(1)).or(last);
         let earlier = self.revision.or(last);
+
         match undone {
             Some(undone) if self.deleted => format!("quorate undelete {keys} --since={undone} --until={}", at(undone)),
             Some(undone) if self.revert => {

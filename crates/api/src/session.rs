@@ -66,7 +66,8 @@ impl RemoteSession {
         exporter: [u8; PROOF_BYTES],
         certificate: [u8; PROOF_BYTES],
     ) -> Self {
-        let (challenge, proved) = (Mutex::default(), Mutex::default());
+        let challenge = Mutex::default();
+        let proved = Mutex::default();
         Self { identity: AtomicU8::new(identity as u8), peer, exporter, certificate, challenge, proved }
     }
 
@@ -95,7 +96,8 @@ impl RemoteSession {
     /// Marks an unauthenticated connection as a signed-in browser, so that it gets the lifetime of an authenticated
     /// connection.
     pub fn mark_as_browser(&self) {
-        let (unknown, session) = (ClientIdentity::Unknown as u8, ClientIdentity::Browser as u8);
+        let unknown = ClientIdentity::Unknown as u8;
+        let session = ClientIdentity::Browser as u8;
         let _ = self.identity.compare_exchange(unknown, session, Ordering::AcqRel, Ordering::Acquire);
     }
 
@@ -109,7 +111,8 @@ impl RemoteSession {
     pub fn take_expected_proof(&self) -> Option<ExpectedProof> {
         let challenge = self.challenge.lock().take()?;
         let PendingChallenge { client_nonce, server_nonce, cluster_id, token } = challenge;
-        let (certificate, exporter) = (self.certificate, self.exporter);
+        let certificate = self.certificate;
+        let exporter = self.exporter;
         let transcript = ProofTranscript { client_nonce, server_nonce, certificate, exporter, cluster_id };
         Some(ExpectedProof { token, transcript })
     }

@@ -123,11 +123,14 @@ pub(super) async fn request_lines(
 ) -> io::Result<HttpResponse> {
     let mut answer = send(sender, head, body, stall).await?;
     let status = answer.status();
+
     let mut waiting = Vec::new();
     while let Some(bytes) = next_chunk(&mut answer, stall).await? {
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
             waiting.extend_from_slice(part);
-            if let Some(complete) = waiting.strip_suffix(b"\n").filter(|_| status == StatusCode::OK) {
+            if status == StatusCode::OK
+                && let Some(complete) = waiting.strip_suffix(b"\n")
+            {
                 line(complete);
                 waiting.clear();
             }
@@ -136,5 +139,6 @@ pub(super) async fn request_lines(
             return Err(io::Error::other("the response is too long"));
         }
     }
+
     Ok(HttpResponse { status, body: waiting.into() })
 }

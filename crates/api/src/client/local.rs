@@ -149,7 +149,8 @@ pub async fn call<R: Serialize, T: DeserializeOwned + Send>(
     request: &R,
     stall: Duration,
 ) -> Result<Option<T>, ControlError> {
-    let (body, mut response) = (serde_json::to_vec(request).unwrap_or_default(), None);
+    let body = serde_json::to_vec(request).unwrap_or_default();
+    let mut response = None;
     post(data, endpoint.path, body, stall, &mut |line| response = serde_json::from_slice(line).ok()).await?;
     Ok(response)
 }

@@ -63,6 +63,7 @@ pub async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilte
             request.changes = Some(ChangeQuery { from_ms: None, to_ms: None, ..change_query(filter) });
         }
     }
+
     let has_gap = |response: &ArchiveSearchResponse| {
         let mut windows = response.windows.iter().filter(|window| window.timeline == gap.timeline);
         match gap.kind {
@@ -74,6 +75,7 @@ pub async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilte
             }),
         }
     };
+
     let mut responses = search(data, &request).await;
     responses.retain(|(_, response)| has_gap(response));
     if gap.kind == GapKind::Start {
@@ -86,6 +88,7 @@ pub async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilte
             start(response) == earliest || response.changes.iter().all(|change| change.timeline == gap.timeline)
         });
     }
+
     responses.into_iter().map(|(node, _)| node).collect()
 }
 
@@ -117,8 +120,8 @@ pub async fn check_end(data: &DataDir, moment: &Moment, cluster_id: &str, revisi
 /// Says that `servers` have the missing changes, unless there are none.
 #[must_use]
 pub fn referral(servers: &[String]) -> Option<String> {
-    let (names, has) =
-        (servers.iter().map(String::as_str).collect::<Vec<_>>(), if servers.len() == 1 { "has" } else { "have" });
+    let names = servers.iter().map(String::as_str).collect::<Vec<_>>();
+    let has = if servers.len() == 1 { "has" } else { "have" };
     (!names.is_empty()).then(|| format!("{} {has} those changes, so run this command there", listed(&names)))
 }
 

@@ -141,6 +141,7 @@ impl RemoteConnection {
     async fn open_with_token(url: &ServerUrl, token: &Secret) -> Result<Self, RemoteError> {
         let local = |source| RemoteError::Local { url: url.clone(), source };
         let TokenParts { hash, password } = token::parse(token.reveal()).map_err(local)?;
+
         let stream = connect(url, &ClientTls::unverified().map_err(local)?).await?;
         let (_, tls) = stream.get_ref();
         let exporter = tls.export_keying_material([0; 32], EXPORTER_LABEL, None);
@@ -150,14 +151,17 @@ impl RemoteConnection {
             return Err(not_quorate(url, "it did not present a certificate"));
         };
         let certificate = quorate_pki::fingerprint(leaf);
+
         let (sender, driver) = http_handshake(url, stream).await?;
         let mut connection = Self { url: url.clone(), sender, driver, is_known: false, challenge: None };
         if let Some(hash) = hash {
             connection.check_authority(hash, &chain).await?;
         }
+
         let client_nonce = random::random_bytes().map_err(PkiError::Random).map_err(local)?;
         let challenge: AuthChallenge =
             connection.post(endpoints::AUTH_CHALLENGE, &AuthRequest { client_nonce }).await?;
+
         let password = password.to_owned();
         let parameters = challenge.kdf;
         // Reject weak parameters, because they would make it cheap to guess the password from the proof.
@@ -167,6 +171,7 @@ impl RemoteConnection {
                 why: "it requested weak key derivation parameters".into(),
             });
         }
+
         let derived = blocking(move || PasswordKey::derive_once(&password, &parameters)).await;
         let key = derived.unwrap_or(Err(PkiError::Cryptography)).map_err(local)?;
         let transcript = ProofTranscript {
@@ -176,6 +181,7 @@ impl RemoteConnection {
             exporter,
             cluster_id: challenge.cluster_id.clone(),
         };
+
         let ours = proof::prove(ProverRole::Client, &key, &transcript).map_err(local)?;
         let theirs: AuthProof = connection.post(endpoints::AUTH_PROOF, &AuthProof { proof: ours }).await?;
         if !proof::verify(ProverRole::Server, &key, &transcript, &theirs.proof).map_err(local)? {
@@ -184,7 +190,9 @@ impl RemoteConnection {
                 why: "it could not prove that it has the token".into(),
             });
         }
-        (connection.is_known, connection.challenge) = (true, Some(challenge));
+
+        connection.is_known = true;
+        connection.challenge = Some(challenge);
         Ok(connection)
     }
 
@@ -203,6 +211,7 @@ impl RemoteConnection {
         if !token::is_hash_of(hash, &pem) {
             return Err(RemoteError::WrongCaHash { url });
         }
+
         let roots = CaFile::parse(&String::from_utf8_lossy(&pem), "").roots(SERVER_CA, TrustScope::Cluster);
         let roots = roots.map_err(|source| RemoteError::Local { url: url.clone(), source })?;
         let Some((leaf, intermediates)) = chain.split_first() else { return Ok(()) };
@@ -292,7 +301,8 @@ impl RemoteConnection {
         stall: Duration,
         write: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<(), RemoteError> {
-        let (host, body) = (self.host(), serde_json::to_vec(request).unwrap_or_default());
+        let host = self.host();
+        let body = serde_json::to_vec(request).unwrap_or_default();
         match exchange::request_chunks(&mut self.sender, RequestHead::post(&host, endpoint.path), body, stall, write)
             .await
         {
@@ -304,7 +314,8 @@ impl RemoteConnection {
 
     /// Sends `request` and returns the response body as a stream, which takes over the connection.
     pub async fn file<R: Serialize>(mut self, endpoint: Download<R>, request: &R) -> Result<FileStream, RemoteError> {
-        let (host, body) = (self.host(), serde_json::to_vec(request).unwrap_or_default());
+        let host = self.host();
+        let body = serde_json::to_vec(request).unwrap_or_default();
         let head = RequestHead::post(&host, endpoint.path);
         let answer = match exchange::send(&mut self.sender, head, body, download::RESPONSE_TIMEOUT).await {
             Ok(answer) => answer,
@@ -341,6 +352,7 @@ impl RemoteConnection {
                 timeout,
                 keep,
             );
+
             match tokio::time::timeout(timeout, sending).await {
                 Ok(Ok(HttpResponse { status, body: rest })) => {
                     whole.extend_from_slice(&rest);
@@ -471,6 +483,7 @@ fn tls_failure(url: &ServerUrl, error: io::Error) -> RemoteError {
             _ => error,
         });
     };
+
     if is_overload_alert(reason) {
         return unreachable(error);
     }
@@ -480,6 +493,7 @@ fn tls_failure(url: &ServerUrl, error: io::Error) -> RemoteError {
     if let Some(why) = time_problem(reason) {
         return RemoteError::NotValidNow { url: url.clone(), why };
     }
+
     match reason {
         rustls::Error::InvalidMessage(_) | rustls::Error::PeerIncompatible(_) | rustls::Error::AlertReceived(_) => {
             not_quorate(url, &format!("the TLS handshake failed: {reason}"))

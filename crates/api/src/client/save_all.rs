@@ -38,13 +38,16 @@ pub async fn save_on_all(
     // Servers on a shared database all have the same data, so it does not matter which member responds.
     let has_own_data = !status.datastore.is_shared();
     let others = other_servers::list(target).await?;
+
     let request = SaveSnapshotRequest { name, wait: true, s3, ..SaveSnapshotRequest::default() };
     let local =
         &SaveSnapshotRequest { s3: [(s3::ENABLE_OPTION.to_owned(), "false".to_owned())].into(), ..request.clone() };
+
     let here = async {
         let saved = target.stream(endpoints::SAVE_SNAPSHOT, &request, STALL_TIMEOUT, progress).await;
         to_server_result(status.node, saved.map_err(AppError::from))
     };
+
     let there = others.iter().map(|server| async move {
         let saved = async {
             let there = target_for(target, server).await?;
@@ -58,6 +61,7 @@ pub async fn save_on_all(
         };
         to_server_result(display_name(server), saved.await)
     });
+
     let (here, there) = tokio::join!(here, join_all(there));
     Ok(SaveAllResponse { items: std::iter::once(here).chain(there).collect() })
 }

@@ -68,6 +68,7 @@ impl ControlTarget {
         let body = serde_json::to_vec(request).unwrap_or_default();
         let mut last = None;
         let line = &mut |line: &[u8]| last = exchange::parse_event(line, &mut progress).or(last.take());
+
         match self {
             Self::Local(data) => local::post(data, endpoint.path, body, stall, line).await?,
             Self::Remote { url, credentials } => {
@@ -78,6 +79,7 @@ impl ControlTarget {
                 })?;
             }
         }
+
         match last {
             Some(result) => result.map_err(|report| ControlError::Reported(Box::new(report))),
             None => Err(ControlError::OutcomeUnknown(Box::new(self.unexpected_end_error()))),
