@@ -189,7 +189,8 @@ impl CaBundle {
 
     fn load_client(data: &DataDir) -> Result<Option<SharedClientCert>, PkiError> {
         let files = data.certificate(CLIENT_LEAF);
-        let (certificate, key) = (read_if_exists(&files.certificate)?, read_if_exists(&files.key)?);
+        let certificate = read_if_exists(&files.certificate)?;
+        let key = read_if_exists(&files.key)?;
         Ok(certificate.zip(key).map(|(certificate, key)| SharedClientCert { certificate, key: Secret::new(key) }))
     }
 
@@ -226,6 +227,7 @@ impl CertificateAuthority {
     pub fn load(name: &str, files: &CertificatePaths, source: CaSource<'_>, now: SystemTime) -> Result<Self, PkiError> {
         let certificate = read_if_exists(&files.certificate)?;
         let key = read_if_exists(&files.key)?;
+
         match (certificate, key, source) {
             (Some(certificate), _, CaSource::Received(received))
                 if !received.get(name).shares_key_with(&certificate) =>

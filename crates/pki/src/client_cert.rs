@@ -156,7 +156,12 @@ impl ClientCertDir<'_> {
         let time = |found: &std::fs::Metadata| (found.mtime(), found.mtime_nsec());
         let ours = std::fs::metadata(data.certificate(LAUNCHER_LEAF).key).ok();
         let is_old = self.dir.stat(KEY_FILE)?.zip(ours).is_some_and(|(key, ours)| time(&key) < time(&ours));
-        Ok(self.read(KEY_FILE)?.filter(|_| !is_old).and_then(|pem| KeyPair::from_pem(&pem).ok()))
+
+        let pem = self.read(KEY_FILE)?;
+        if is_old {
+            return Ok(None);
+        }
+        Ok(pem.and_then(|pem| KeyPair::from_pem(&pem).ok()))
     }
 }
 
@@ -171,7 +176,8 @@ fn open_dir(path: &Path, owner: Option<u32>) -> Result<DirHandle, PkiError> {
         let made = above.make_dir(name, PUBLIC_DIR_MODE)?;
         // Inherit the parent's owner. A directory that quorate owns inside another user's directory would not be
         // trusted the next time. Only root can give a directory away.
-        made.set_owner(owner.or(Some(above.uid()).filter(|_| made.uid() == 0)), None)?;
+        let inherited = if made.uid() == 0 { Some(above.uid()) } else { None };
+        made.set_owner(owner.or(inherited), None)?;
     }
     Ok(DirHandle::open_untrusted(path)?)
 }
@@ -191,7 +197,8 @@ pub fn provide(data: &DataDir, wanted: &ClientCertSpec, when: RenewalMode) -> Re
     let place = ClientCertDir { dir: open_dir(&wanted.dir, uid)?, path: &wanted.dir, uid, gid };
 
     let subject = LeafSubject { organization: Some(&wanted.name), common_name: wanted.user.as_deref() };
-    let (present, key) = (place.existing_certificate(&wanted.name, &authority)?, place.reusable_key(data)?);
+    let present = place.existing_certificate(&wanted.name, &authority)?;
+    let key = place.reusable_key(data)?;
     let facts =
         present.and_then(|der| leaf::parse_leaf_facts(&der, |found| found == subject, &authority, key.as_ref()));
     // Write the CAs first, because a program must trust new CAs before it gets a certificate from them.
@@ -238,7 +245,8 @@ pub struct ClientCertFile {
 /// # Errors
 /// Fails if this server has no CA.
 pub fn issue_in_memory(data: &DataDir, wanted: &ClientCertSpec) -> Result<[ClientCertFile; 3], PkiError> {
-    let (now, files) = (clock::now(), data.certificate(SERVER_CA));
+    let now = clock::now();
+    let files = data.certificate(SERVER_CA);
     let authority = CertificateAuthority::load(SERVER_CA, &files, CaSource::MustExist, now)?;
     note_export(data)?;
     let subject = LeafSubject { organization: Some(&wanted.name), common_name: wanted.user.as_deref() };
@@ -274,11 +282,13 @@ pub fn examine(file: &Path, data: &DataDir) -> Result<CertInspection, PkiError> 
     let all = der_certificates(&String::from_utf8_lossy(&pem));
     let invalid = || PkiError::NoCertificate(file.to_path_buf());
     let (_, parsed) = all.first().and_then(|der| X509Certificate::from_der(der).ok()).ok_or_else(invalid)?;
+
     let subject = parsed.subject();
     let name = subject.iter_organization().chain(subject.iter_common_name()).find_map(|name| name.as_str().ok());
-    let (not_before, not_after) =
-        (to_system_time(parsed.validity().not_before), to_system_time(parsed.validity().not_after));
+    let not_before = to_system_time(parsed.validity().not_before);
+    let not_after = to_system_time(parsed.validity().not_after);
     let now = clock::now();
+
     let mut problems = Vec::new();
     if not_after <= now {
         problems.push("it has expired, so etcd rejects it".to_owned());
@@ -288,6 +298,7 @@ pub fn examine(file: &Path, data: &DataDir) -> Result<CertInspection, PkiError> 
     if parsed.extended_key_usage().ok().flatten().is_some_and(|usage| !usage.value.client_auth && !usage.value.any) {
         problems.push("it is not a client certificate, so etcd rejects it".to_owned());
     }
+
     let key = file.with_extension("key");
     match host::read_small(&key) {
         Ok(pem) => {
@@ -299,11 +310,13 @@ pub fn examine(file: &Path, data: &DataDir) -> Result<CertInspection, PkiError> 
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => problems.push(format!("cannot read {}: {error}", key.display())),
     }
+
     // A machine that is not a server has no CA to compare with.
     let authority = CertificateAuthority::load(SERVER_CA, &data.certificate(SERVER_CA), CaSource::MustExist, now);
     if authority.is_ok_and(|authority| !authority.trusts_issuer_of(&parsed)) {
         problems.push("it is not signed by this cluster's CA, so etcd rejects it".to_owned());
     }
+
     Ok(CertInspection { name: name.unwrap_or("an unnamed certificate").to_owned(), not_after, problems })
 }
 

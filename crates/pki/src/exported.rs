@@ -34,7 +34,8 @@ fn dir(data: &DataDir) -> PathBuf {
 fn is_short_lived(pem: &[u8]) -> bool {
     let all = der_certificates(&String::from_utf8_lossy(pem));
     all.first().and_then(|der| X509Certificate::from_der(der).ok()).is_some_and(|(_, parsed)| {
-        let [from, until] = [parsed.validity().not_before, parsed.validity().not_after].map(to_system_time);
+        let from = to_system_time(parsed.validity().not_before);
+        let until = to_system_time(parsed.validity().not_after);
         until < from + CLOCK_SKEW_TOLERANCE + Duration::from_secs(EXPIRY_WARNING_DAYS * 86_400)
     })
 }

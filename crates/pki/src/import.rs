@@ -82,7 +82,8 @@ impl CaKeyPair {
     /// Checks whether this CA contains every certificate in `trusted`, and there is at least one.
     #[must_use]
     pub fn covers(&self, trusted: &str) -> bool {
-        let (own, trusted) = (der_certificates(&self.certificate), der_certificates(trusted));
+        let own = der_certificates(&self.certificate);
+        let trusted = der_certificates(trusted);
         !trusted.is_empty() && trusted.iter().all(|der| own.contains(der))
     }
 }
@@ -142,9 +143,11 @@ pub fn certificate_expiry(pem: &str) -> Option<SystemTime> {
 
 /// Issues a certificate and its key from the peer CA in `data`, with which a plain etcd connects to adopted members.
 pub fn issue_unmanaged_peer(data: &DataDir, names: &SubjectAltNames) -> Result<(String, Secret), PkiError> {
-    let (now, failed) = (clock::now(), |source| PkiError::Issue { name: "peer".to_owned(), source });
+    let now = clock::now();
+    let failed = |source| PkiError::Issue { name: "peer".to_owned(), source };
     let authority = CertificateAuthority::load(PEER_CA, &data.certificate(PEER_CA), CaSource::MustExist, now)?;
-    let (key, not_after) = (KeyPair::generate().map_err(failed)?, authority.leaf_expiry(now, UNMANAGED_PEER_LIFETIME));
+    let key = KeyPair::generate().map_err(failed)?;
+    let not_after = authority.leaf_expiry(now, UNMANAGED_PEER_LIFETIME);
     let subject = LeafSubject { organization: None, common_name: Some("etcd-peer") };
     let certificate = sign(&key, subject, true, names.all(), now, not_after, &authority).map_err(failed)?;
     Ok((certificate, Secret::new(key.serialize_pem())))

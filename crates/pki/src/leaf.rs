@@ -209,7 +209,8 @@ pub fn temporary_launcher(cas: &CaBundle, data: &DataDir, now: SystemTime) -> Re
     let files = data.certificate(SERVER_CA);
     let authority = CertificateAuthority::parse(&files, &cas.server.certificate, cas.server.key.reveal(), now)?;
     let subject = LeafSubject { organization: Some(LAUNCHER_ORGANIZATION), common_name: Some("root") };
-    let (key, not_after) = (KeyPair::generate().map_err(failed)?, authority.leaf_expiry(now, LEAF_LIFETIME));
+    let key = KeyPair::generate().map_err(failed)?;
+    let not_after = authority.leaf_expiry(now, LEAF_LIFETIME);
     // A new machine's clock may be ahead of the cluster's clocks.
     let not_before = now - LEAF_LIFETIME;
     let pem = sign(&key, subject, false, &BTreeSet::new(), not_before, not_after, &authority).map_err(failed)?;
@@ -231,6 +232,7 @@ pub(super) fn sign(
     let mut params = CertificateParams::default();
     params.not_before = (now - CLOCK_SKEW_TOLERANCE).into();
     params.not_after = not_after.into();
+
     params.distinguished_name = rcgen::DistinguishedName::new();
     if let Some(organization) = subject.organization {
         params.distinguished_name.push(DnType::OrganizationName, organization);
@@ -238,18 +240,21 @@ pub(super) fn sign(
     if let Some(common_name) = subject.common_name {
         params.distinguished_name.push(DnType::CommonName, common_name);
     }
+
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if is_server {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
+
     for name in names {
         params.subject_alt_names.push(match name.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
             Err(_) => SanType::DnsName(Ia5String::try_from(name.clone())?),
         });
     }
+
     let leaf = authority.signer().issue(&params, key)?;
     Ok(std::iter::once(leaf).chain(authority.chain().map(pem_text)).collect())
 }

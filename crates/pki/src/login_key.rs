@@ -18,7 +18,8 @@ const PURPOSE: &[u8] = b"quorate login tokens 1";
 /// Writes the key file, unless it already has the right content and permissions.
 pub fn write(data: &DataDir) -> Result<(), PkiError> {
     let key = hex::encode(CaBundle::load(data)?.derive_key(PURPOSE)?);
-    let (path, access) = (data.login_key(), data.shared_access());
+    let path = data.login_key();
+    let access = data.shared_access();
     let has_access = std::fs::metadata(&path).is_ok_and(|found| {
         found.mode() & 0o777 == access.mode && access.group.is_none_or(|group| found.gid() == group)
     });

@@ -142,7 +142,8 @@ pub fn vouched_for(data: &DataDir) -> Result<(bool, SystemTime), PkiError> {
 pub fn prepare(data: &DataDir, given: Option<CaBundle>) -> Result<CaBundle, PkiError> {
     let now = clock::now();
     let present = |name: &str| CertificateAuthority::load(name, &data.certificate(name), CaSource::MustExist, now);
-    let (server, peer) = (present(SERVER_CA)?, present(PEER_CA)?);
+    let server = present(SERVER_CA)?;
+    let peer = present(PEER_CA)?;
     let waiting = next(data)?;
     let is_same = |waiting: &CaBundle| given.as_ref().is_none_or(|given| is_same_bundle(given, waiting));
     if let Some(waiting) = waiting.filter(is_same) {

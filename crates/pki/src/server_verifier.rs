@@ -57,8 +57,11 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+
         let leaf = parse(presented)?;
-        let (authorities, sent) = (parse_all(&trust.authorities), parse_all(intermediates));
+        let authorities = parse_all(&trust.authorities);
+        let sent = parse_all(intermediates);
+
         let may_be_pinned = trust.pins_any_certificate || leaf.subject() == leaf.issuer();
         let is_pinned = may_be_pinned && trust.authorities.iter().any(|der| **der == **presented);
         if is_pinned {
@@ -71,6 +74,7 @@ impl ServerCertVerifier for ServerVerifier {
             let parsed = ParsedCertificate::try_from(presented)?;
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, self.algorithms.all)?;
         }
+
         if let Some(host) = &trust.host {
             // rustls applies name constraints only to alternative names, so the common name would be a way around them.
             let allows_common_name = !authorities.iter().chain(&sent).any(has_name_constraints);
@@ -80,6 +84,7 @@ impl ServerCertVerifier for ServerVerifier {
                 return Err(CertificateError::NotValidForNameContext { expected, presented: names }.into());
             }
         }
+
         Ok(ServerCertVerified::assertion())
     }
 
@@ -199,7 +204,8 @@ fn has_name_constraints(certificate: &X509Certificate<'_>) -> bool {
 /// Returns the names to compare with `host`. The common name only counts if no alternative name is of the same type as
 /// `host`.
 fn candidate_names(certificate: &X509Certificate<'_>, host: &str, allows_common_name: bool) -> Vec<String> {
-    let (mut dns_names, mut addresses) = (Vec::new(), Vec::new());
+    let mut dns_names = Vec::new();
+    let mut addresses = Vec::new();
     let alternatives = certificate.subject_alternative_name().ok().flatten();
     for name in alternatives.iter().flat_map(|extension| &extension.value.general_names) {
         match name {
@@ -212,9 +218,14 @@ fn candidate_names(certificate: &X509Certificate<'_>, host: &str, allows_common_
             _ => {}
         }
     }
+
     let of_same_type = if host.parse::<IpAddr>().is_ok() { &addresses } else { &dns_names };
-    let common_name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-    let common_name = common_name.filter(|_| allows_common_name && of_same_type.is_empty()).map(str::to_owned);
+    let common_name = if allows_common_name && of_same_type.is_empty() {
+        certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok()).map(str::to_owned)
+    } else {
+        None
+    };
+
     dns_names.into_iter().chain(addresses).chain(common_name).collect()
 }
 

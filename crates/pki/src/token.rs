@@ -309,7 +309,8 @@ pub fn given_or_successor(data: &DataDir, given: Option<&Secret>) -> Result<Opti
 /// Returns the current token if `given` is one of this server's former tokens.
 pub fn current_token_if_former(data: &DataDir, given: &Secret) -> Result<Option<Secret>, PkiError> {
     let Some(present) = read(data)? else { return Ok(None) };
-    let (theirs, ours) = (parse(given.reveal())?, parse(present.reveal())?);
+    let theirs = parse(given.reveal())?;
+    let ours = parse(present.reveal())?;
     let mut former = FormerTokens::read(data)?;
     former.authorities.extend(former.restored_with.take());
     let is_known = |theirs: &str, ours: Option<&str>, former: &[String]| {

@@ -159,7 +159,8 @@ impl KeyLine<'_> {
 }
 
 fn key_lines(text: &str) -> Result<Vec<KeyLine<'_>>, KeyListError> {
-    let (mut lines, mut above) = (Vec::new(), "");
+    let mut lines = Vec::new();
+    let mut above = "";
     for (number, line) in (1..).zip(text.lines()) {
         let (key, comment) = line.split_once('#').unwrap_or((line, ""));
         if key.trim().is_empty() {

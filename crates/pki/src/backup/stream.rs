@@ -131,7 +131,8 @@ pub struct AgeHeader(#[serde(with = "hex::serde")] Vec<u8>);
 impl AgeHeader {
     /// Reads the header, and leaves `from` at the start of the encrypted contents.
     pub fn read(from: &mut dyn BufRead) -> Result<Self, DecryptError> {
-        let (mut bytes, mut stanzas) = (Vec::new(), 0);
+        let mut bytes = Vec::new();
+        let mut stanzas = 0;
         let mut from = from.take(MAX_HEADER_BYTES);
         loop {
             let start = bytes.len();

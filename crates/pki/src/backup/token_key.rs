@@ -55,7 +55,11 @@ impl TokenKey {
     /// Parses an X25519 line of an identity file.
     pub(super) fn parse(line: &str) -> Option<Self> {
         let (prefix, bytes) = bech32::decode(line).ok()?;
-        let secret = bytes.try_into().ok().filter(|_| prefix.to_lowercase() == "age-secret-key-")?;
+        if prefix.to_lowercase() != "age-secret-key-" {
+            return None;
+        }
+
+        let secret = bytes.try_into().ok()?;
         Self::from_secret(secret).ok()
     }
 
