@@ -29,7 +29,9 @@ impl RevisionWindow {
         if self.samples.len() < self.capacity {
             return None;
         }
-        self.samples.pop_front().filter(|_| self.samples_since_compaction >= SAMPLES_PER_COMPACTION)
+
+        let oldest = self.samples.pop_front();
+        if self.samples_since_compaction >= SAMPLES_PER_COMPACTION { oldest } else { None }
     }
 }
 
@@ -43,10 +45,12 @@ pub async fn run(engine: &Engine, mode: AutoCompaction) {
             (interval, usize::try_from(retention.as_millis() / interval.as_millis().max(1)).unwrap_or(usize::MAX))
         }
     };
+
     let mut window = RevisionWindow { samples: VecDeque::new(), capacity, samples_since_compaction: 0 };
     loop {
         let sample = engine.header().revision;
         tokio::time::sleep(interval).await;
+
         let due = match mode {
             AutoCompaction::Revisions(count) => Some(engine.header().revision - count),
             _ => window.advance(sample),
@@ -55,6 +59,7 @@ pub async fn run(engine: &Engine, mode: AutoCompaction) {
         else {
             continue;
         };
+
         window.samples_since_compaction = 0;
         match engine.compact(revision, false).await {
             Ok(_) | Err(EngineError::Compacted) => log(LogLevel::Info, "compacted", &[("revision", &revision)]),

@@ -133,6 +133,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
         flags::names().for_each(|name| print_line(&format!("  --{name}")));
         return ExitCode::SUCCESS;
     }
+
     let flags = match ServerFlags::parse(&given) {
         Ok(flags) => flags,
         Err(error) => {
@@ -144,12 +145,14 @@ pub fn run(arguments: &[String]) -> ExitCode {
         print_line(&format!("etcd Version: {VERSION}\nquorate: {}", env!("CARGO_PKG_VERSION")));
         return ExitCode::SUCCESS;
     }
+
     log::set_min_level(flags.log_level);
     // A panic in any thread ends the process, as it does in Go. The launcher logs the reason and restarts the process.
     std::panic::set_hook(Box::new(|panic| {
         log(LogLevel::Fatal, "internal error", &[("error", panic)]);
         std::process::exit(2);
     }));
+
     let begun = clock::monotonic();
     let copy = flags.shared.is_some().then(|| flags.data_dir.join(DataDir::MEMBER_NAME));
     let served = tokio::runtime::Builder::new_multi_thread()
@@ -158,6 +161,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
         .map_err(ChildError::from)
         // The runtime must never shut down, because the writer thread would panic if it were still using a timer.
         .and_then(|runtime| ManuallyDrop::new(runtime).block_on(Box::pin(serve_until_stopped(flags))));
+
     match served {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -169,12 +173,12 @@ pub fn run(arguments: &[String]) -> ExitCode {
                 let failure = Command::new("/proc/self/exe").args(SQL_SERVER_ARGS).args(arguments).exec();
                 log(LogLevel::Error, "cannot restart the process", &[("error", &failure)]);
             }
+
             let why: Vec<String> = causes(&error).map(ToString::to_string).collect();
-            let report = error
-                .permanent_error_report()
-                .filter(|_| !is_refetched)
-                .and_then(|report| serde_json::to_string(&report).ok());
             let why = why.join(": ");
+            let report = if is_refetched { None } else { error.permanent_error_report() };
+            let report = report.and_then(|report| serde_json::to_string(&report).ok());
+
             let mut fields: Vec<(&str, &dyn std::fmt::Display)> = Vec::new();
             if !why.is_empty() {
                 fields.push(("error", &why));
@@ -197,6 +201,7 @@ async fn serve_until_stopped(flags: ServerFlags) -> Result<(), ChildError> {
     for name in &flags.ignored {
         log(LogLevel::Warn, "this setting has no effect with an SQL datastore", &[("setting", name)]);
     }
+
     let member = flags.data_dir.join(DataDir::MEMBER_NAME);
     let settings =
         EngineSettings { quota: flags.quota, shortest_lease: flags.shortest_lease(), election_timeout: flags.election };
@@ -214,12 +219,16 @@ async fn serve_until_stopped(flags: ServerFlags) -> Result<(), ChildError> {
     if flags.bump_revision_to > engine.header().revision {
         engine.bump_revision(RevisionBump { by: 1, above: flags.bump_revision_to - 1 }).await?;
     }
-    let (header, took) = (engine.header(), begun.elapsed());
+
+    let header = engine.header();
+    let took = begun.elapsed();
     let loaded: [(&str, &dyn std::fmt::Display); 3] =
         [("revision", &header.revision), ("keys", &engine.key_count()), ("took", &format!("{took:?}"))];
     log(LogLevel::Info, "loaded the datastore", &loaded);
+
     let is_secure = flags.client_listeners.iter().chain(&flags.metrics_listeners).any(|listener| listener.is_secure);
     let tls = if is_secure { Some(Arc::new(flags.tls.server_config()?)) } else { None };
+
     let (stopping, is_stopping) = watch::channel(false);
     let limits = ApiLimits {
         request_bytes: flags.request_bytes,
@@ -233,17 +242,22 @@ async fn serve_until_stopped(flags: ServerFlags) -> Result<(), ChildError> {
     };
     let tokens = TokenSigner::new(flags.login_key.clone(), header.cluster_id)?;
     let api = ApiServer::new(engine.clone(), limits, one, tokens, is_stopping);
-    let (client_port, metrics_port) = (api.client_port(flags.concurrent_streams), api.metrics_port());
+
+    let client_port = api.client_port(flags.concurrent_streams);
+    let metrics_port = api.metrics_port();
     if is_secure && flags.tls.authority.is_some() {
         client_port.recognize_servers(flags.tls.cluster_verifier()?);
     }
+
     for (listeners, port) in [(&flags.client_listeners, &client_port), (&flags.metrics_listeners, &metrics_port)] {
         for ListenAddress { is_secure, address } in listeners {
             let listener =
                 TcpListener::bind(address).await.map_err(|source| ChildError::Listen(address.to_string(), source))?;
-            tokio::spawn(serve(listener, tls.clone().filter(|_| *is_secure), port.clone()));
+            let tls = if *is_secure { tls.clone() } else { None };
+            tokio::spawn(serve(listener, tls, port.clone()));
         }
     }
+
     let open_sockets = flags.client_sockets.iter().map(|path| (path, ConnectionOrigin::Relayed));
     for (path, origin) in open_sockets.chain(flags.login_socket.iter().map(|path| (path, ConnectionOrigin::MustLogIn)))
     {
@@ -253,8 +267,10 @@ async fn serve_until_stopped(flags: ServerFlags) -> Result<(), ChildError> {
             UnixListener::bind(path).map_err(|source| ChildError::Listen(path.display().to_string(), source))?;
         tokio::spawn(serve_socket(listener, origin, client_port.clone()));
     }
+
     // The launcher waits for this line, which etcd logs when it is ready.
     log(LogLevel::Info, "serving client traffic", &[]);
+
     // The engine's tasks keep running during the drain, because the calls in flight need them.
     let drained = async {
         terminated.recv().await;
@@ -268,6 +284,7 @@ async fn serve_until_stopped(flags: ServerFlags) -> Result<(), ChildError> {
         () = peers::connect_to_others(&engine, &flags.tls) => Ok(()),
         () = engine.store_images(ImagePolicy { entries: flags.snapshot_count }) => Ok(()),
     };
+
     log(LogLevel::Info, "stopping", &[]);
     stopping.send_replace(true);
     if ended.is_ok() {
@@ -290,7 +307,10 @@ async fn open_local_copy(
     let pool =
         shared.and_then(|shared| Some(ConnectionPool::new(Arc::new(shared.endpoint().ok()?), shared.connections)));
     let database: Arc<dyn SharedDatabase> = pool.ok_or_else(|| ChildError::Address(file.into()))?;
-    let (name, peer_urls, client_urls) = (flags.name.clone(), flags.peer_urls.clone(), flags.client_urls.clone());
+
+    let name = flags.name.clone();
+    let peer_urls = flags.peer_urls.clone();
+    let client_urls = flags.client_urls.clone();
     let facts = ServerMetadata {
         name,
         peer_urls,
@@ -298,6 +318,7 @@ async fn open_local_copy(
         forward_key: hex::encode(random_bytes::<16>()?),
         ..ServerMetadata::default()
     };
+
     let spec = CopySpec { member, name: &flags.name, peer_urls: &flags.peer_urls };
     let mut may_refetch = true;
     loop {
@@ -316,7 +337,10 @@ async fn open_local_copy(
                 .await?;
                 local_copy::ensure(&database, spec).await?.then_some(()).ok_or(ChildError::Empty)?;
             }
-            let (member, database, facts) = (member.to_path_buf(), database.clone(), facts.clone());
+
+            let member = member.to_path_buf();
+            let database = database.clone();
+            let facts = facts.clone();
             let open = move || Engine::open_replica(&member, settings, database, facts);
             let engine = blocking(open).await.map_err(std::io::Error::other)??;
             engine.register().await;
@@ -326,6 +350,7 @@ async fn open_local_copy(
             }
             Ok(engine)
         };
+
         let why = match opened.await {
             Err(error) if error.is_damage() && std::mem::take(&mut may_refetch) => {
                 set_aside::mark_damaged(member)?;
@@ -338,6 +363,7 @@ async fn open_local_copy(
             Err(ChildError::Refused(error @ EngineError::TimedOut)) => error.to_string(),
             done => return done,
         };
+
         log(LogLevel::Warn, "waiting for the database", &[("error", &why)]);
         tokio::time::sleep(DATABASE_RETRY_INTERVAL).await;
     }

@@ -57,10 +57,12 @@ impl OfflineSqlite {
         let log = member.file(SQLITE_WAL_FILE)?.filter(|log| log.metadata().is_ok_and(|found| found.len() > 0));
         // Applying a write-ahead log that belongs to another file would corrupt the data.
         let is_foreign = wal_mismatch(member)? == Some(WalMismatch::Foreign);
-        let Some(log) = log.filter(|_| !is_foreign) else {
+        let own_log = if is_foreign { None } else { log };
+        let Some(log) = own_log else {
             let connection = open_immutable(&file).map_err(|source| read_error(member, source))?;
             return Ok(Some(Self { connection, _copy: None }));
         };
+
         let copy = durable::create_pending_dir(&data.db().join(COPY_DIR))?;
         for (file, name) in [(&file, SQLITE_FILE), (&log, SQLITE_WAL_FILE)] {
             let to = copy.path().join(name);
@@ -80,7 +82,8 @@ pub fn wal_mismatch(member: &DirHandle) -> Result<Option<WalMismatch>, Datastore
         return Ok(None);
     }
     let Some(database) = member.file(SQLITE_FILE)? else { return Ok(None) };
-    let (log, lock) = (member.file(SQLITE_WAL_FILE)?, member.file(SQLITE_LOCK_FILE)?);
+    let log = member.file(SQLITE_WAL_FILE)?;
+    let lock = member.file(SQLITE_LOCK_FILE)?;
     let files = SqliteFiles { database: &database, log: log.as_ref(), lock: lock.as_ref() };
     Ok(check::check(files).on("read", member.path())?.mismatch)
 }
@@ -129,10 +132,12 @@ pub fn records_after(data: &DataDir, revision: i64, max_bytes: usize) -> Result<
         return Ok(read.on("read the database in", member.path())?);
     };
     let read = |connection: &Connection| {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         if store::compact_revision(connection)? <= revision {
             store::scan(connection, store::first_row_from(connection, revision + 1)?, |row| {
-                let (mut key, mut value) = (Vec::new(), Vec::new());
+                let mut key = Vec::new();
+                let mut value = Vec::new();
                 keyspace::encode(&row.change(), &mut key, &mut value);
                 bytes += key.len() + value.len();
                 records.push((key, value));

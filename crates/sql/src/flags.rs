@@ -249,7 +249,8 @@ impl FlagValues {
 impl ServerFlags {
     /// Parses arguments of the form `--key=value`. A bare `--key` means `--key=true`.
     pub fn parse(arguments: &[String]) -> Result<Self, FlagError> {
-        let (mut given, mut ignored) = (BTreeMap::new(), Vec::new());
+        let mut given = BTreeMap::new();
+        let mut ignored = Vec::new();
         for argument in arguments {
             let plain = argument.trim_start_matches('-');
             let (name, value) = plain.split_once('=').unwrap_or((plain, "true"));
@@ -260,9 +261,12 @@ impl ServerFlags {
             }
             given.insert(name.to_owned(), value.to_owned());
         }
+
         let given = FlagValues(given);
         let file = |name: &str| given.non_empty(name).map(PathBuf::from);
-        let (heartbeat, election) = (given.millis("heartbeat-interval", 100)?, given.millis("election-timeout", 1000)?);
+        let heartbeat = given.millis("heartbeat-interval", 100)?;
+        let election = given.millis("election-timeout", 1000)?;
+
         Ok(Self {
             name: given.non_empty("name").unwrap_or("default").to_owned(),
             data_dir: file("data-dir").unwrap_or_default(),
@@ -341,7 +345,8 @@ fn tls_versions(given: &FlagValues) -> Result<Vec<&'static rustls::SupportedProt
         Some("TLS1.3") => Ok(3),
         Some(_) => Err(given.invalid_value(name, "expected TLS1.2 or TLS1.3")),
     };
-    let (least, most) = (number("tls-min-version", 2)?, number("tls-max-version", 3)?);
+    let least = number("tls-min-version", 2)?;
+    let most = number("tls-max-version", 3)?;
     let all = [(2, &rustls::version::TLS12), (3, &rustls::version::TLS13)];
     let versions: Vec<_> =
         all.into_iter().filter(|(one, _)| (least..=most).contains(one)).map(|(_, version)| version).collect();

@@ -132,10 +132,12 @@ fn key_writes(connection: &Connection, after: i64, newest: i64) -> rusqlite::Res
     if after > newest || (after < newest && store::compact_revision(connection)? > after) {
         return Ok(LaterWrites::Uncounted);
     }
-    let (mut writes, mut last) = (0, after);
+    let mut writes = 0;
+    let mut last = after;
     store::scan_keys_in(connection, store::first_row_from(connection, after + 1)?..i64::MAX, |row, _| {
         if row.revision > last && row.kind != RowKind::Bump && !is_own_key(row.key) {
-            (writes, last) = (writes + 1, row.revision);
+            writes += 1;
+            last = row.revision;
         }
         Ok(true)
     })?;

@@ -52,6 +52,7 @@ pub async fn admit<F: Future<Output = Response>>(
     let (mut head, mut body) = request.into_parts();
     let call = CallInfo::of(head.uri.path(), &head.headers);
     let is_exempt = head.extensions.get::<ConnectionOrigin>().is_some_and(ConnectionOrigin::is_cluster);
+
     let admitted = async {
         let reservation = if is_exempt { CallReservation::EXEMPT } else { admission.budget.admit(call.kind)? };
         let checked = admission.check_body(call, head.uri.path(), &mut body, &reservation).await?;
@@ -66,6 +67,7 @@ pub async fn admit<F: Future<Output = Response>>(
             return call.reject(status);
         }
     };
+
     head.extensions.insert(reservation.clone());
     let response = next(Request::from_parts(head, checked)).await;
     response.map(|body| hold_until_sent(body, call.kind, reservation))
@@ -96,6 +98,7 @@ impl AdmissionControl {
                     Ok(reservation.grow_to(received)?)
                 };
                 let bytes = read_all(body, check).await?;
+
                 if path == TXN_PATH {
                     let message = bytes.get(PREFIX_BYTES..).unwrap_or_default();
                     reservation.grow_to(bytes.len() + ElementCounter::new(self.max_txn_ops).measure_txn(message)?)?;
@@ -118,7 +121,8 @@ impl AdmissionControl {
             // The gateway finds the messages of a JSON stream, and reserves the memory for them.
             (CallProtocol::Json, _) => Ok(std::mem::take(body)),
             (CallProtocol::Peer, _) => {
-                let (reservation, mut received) = (reservation.clone(), 0);
+                let reservation = reservation.clone();
+                let mut received = 0;
                 Ok(map_chunks(std::mem::take(body), move |chunk| {
                     received += chunk.len();
                     reservation.grow_to(received)?;

@@ -68,7 +68,8 @@ impl ApiServer {
             return Err(AuthError::UserHasNoPassword.into());
         }
         let is_correct = self.passwords.verify(password, user.map(|user| user.record.password.clone())).await?;
-        let Some(user) = user.filter(|_| is_correct) else {
+        let verified = if is_correct { user } else { None };
+        let Some(user) = verified else {
             let name: String = name.chars().take(MAX_LOGGED_NAME_CHARS).collect();
             log(LogLevel::Warn, "rejected a login with a wrong user name or password", &[("user", &name)]);
             return Err(AuthError::LoginFailed.into());
@@ -92,7 +93,8 @@ impl Auth for ApiServer {
 
     async fn auth_status(&self, request: Request<proto::AuthStatusRequest>) -> Reply<proto::AuthStatusResponse> {
         let table = self.read_auth(self.caller(&request), root_only).await?;
-        let (enabled, auth_revision) = (table.is_enabled, table.revision);
+        let enabled = table.is_enabled;
+        let auth_revision = table.revision;
         Ok(Response::new(proto::AuthStatusResponse { header: self.header(), enabled, auth_revision }))
     }
 

@@ -59,6 +59,7 @@ impl CallInfo {
         } else {
             (CallProtocol::Json, CallKind::Unary)
         };
+
         Self { protocol, kind }
     }
 

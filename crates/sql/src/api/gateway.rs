@@ -218,7 +218,9 @@ fn request_stream<Q: Message + Default>(
     body: Body,
     max_message_bytes: usize,
 ) -> impl Stream<Item = Result<Q, Status>> + Send {
-    let (chunks, buffer, splitter) = (body.into_data_stream(), BytesMut::new(), ObjectSplitter::default());
+    let chunks = body.into_data_stream();
+    let buffer = BytesMut::new();
+    let splitter = ObjectSplitter::default();
     let reader = MessageReader { decoder, max_message_bytes, chunks, buffer, splitter };
     stream::try_unfold(reader, |mut reader| async move { Ok(reader.next().await?.map(|message| (message, reader))) })
 }
@@ -270,6 +272,7 @@ fn unary_routes(api: &ApiServer) -> Vec<(&'static str, MethodRouter)> {
             )
         }};
     }
+
     vec![
         ("kv/range", unary!("RangeRequest", "RangeResponse", Kv::range)),
         ("kv/put", unary!("PutRequest", "PutResponse", Kv::put)),
@@ -343,6 +346,7 @@ fn stream_routes(api: &ApiServer, most: usize) -> Vec<(&'static str, MethodRoute
                 .await
         })
     };
+
     let keep_alive = {
         let api = api.clone();
         post(move |Extension(reservation): Extension<CallReservation>, headers: HeaderMap, body: Body| async move {
@@ -355,6 +359,7 @@ fn stream_routes(api: &ApiServer, most: usize) -> Vec<(&'static str, MethodRoute
             .await
         })
     };
+
     let snapshot = {
         let api = api.clone();
         post(move |headers: HeaderMap| async move {
@@ -364,6 +369,7 @@ fn stream_routes(api: &ApiServer, most: usize) -> Vec<(&'static str, MethodRoute
             }
         })
     };
+
     let observe = {
         let api = api.clone();
         post(move |Extension(reservation): Extension<CallReservation>, headers: HeaderMap, body: Body| async move {
@@ -378,6 +384,7 @@ fn stream_routes(api: &ApiServer, most: usize) -> Vec<(&'static str, MethodRoute
             }
         })
     };
+
     vec![
         ("watch", watch),
         ("lease/keepalive", keep_alive),

@@ -38,9 +38,11 @@ impl ApiServer {
         let api = self.clone();
         let renewals = requests.map(move |request| {
             // Each renewal counts as a use of the token, which keeps the token from expiring.
-            let (api, caller) = (api.clone(), api.identify(&credentials));
+            let caller = api.identify(&credentials);
+            let api = api.clone();
             async move {
-                let (id, header) = (request?.id, api.header());
+                let id = request?.id;
+                let header = api.header();
                 Ok(LeaseKeepAliveResponse { header, id, ttl: api.engine.keep_alive(&caller, id).await? })
             }
         });

@@ -54,26 +54,31 @@ impl<S> AuthorityFilter<S> {
     fn inspect(&mut self) -> bool {
         if self.state == FilterState::AwaitingPreface {
             if self.input.starts_with(PREFACE) {
-                (self.cleared, self.state) = (PREFACE.len(), FilterState::AwaitingRequest);
+                self.cleared = PREFACE.len();
+                self.state = FilterState::AwaitingRequest;
             } else if !PREFACE.starts_with(&self.input) {
                 self.state = FilterState::Off;
             }
             return self.state != FilterState::AwaitingPreface;
         }
+
         let Some(&[high, middle, low, kind, ..]) = self.input.first_chunk::<FRAME_HEADER_BYTES>() else { return false };
         let payload = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
         let mut length = FRAME_HEADER_BYTES + payload;
+
         if kind == HEADERS_FRAME && payload <= MAX_PAYLOAD_BYTES {
             let Some(frame) = self.input.get(..length) else { return false };
             if let Some(mut replaced) = replace_authority(frame) {
                 let rest = self.input.split_off(length);
-                (length, self.state) = (replaced.len(), FilterState::Filtering);
+                length = replaced.len();
+                self.state = FilterState::Filtering;
                 replaced.extend_from_slice(&rest);
                 self.input = replaced;
             } else if self.state == FilterState::AwaitingRequest {
                 self.state = FilterState::Off;
             }
         }
+
         self.cleared = length;
         true
     }
@@ -84,6 +89,7 @@ fn replace_authority(frame: &[u8]) -> Option<BytesMut> {
     let flags = *frame.get(4)?;
     let skipped = usize::from(flags & PADDED_FLAG != 0) + if flags & PRIORITY_FLAG == 0 { 0 } else { 5 };
     let mut rest = frame.get(FRAME_HEADER_BYTES + skipped..)?;
+
     // RFC 7541 defines these bit patterns in section 6.
     loop {
         let (prefix_bits, is_literal) = match *rest.first()? {
@@ -104,17 +110,21 @@ fn replace_authority(frame: &[u8]) -> Option<BytesMut> {
         }
         read_string(&mut rest)?;
     }
-    let (before, is_huffman) = (frame.get(..frame.len() - rest.len())?, *rest.first()? >= 0x80);
+
+    let before = frame.get(..frame.len() - rest.len())?;
+    let is_huffman = *rest.first()? >= 0x80;
     let length = match read_string(&mut rest)? {
         // The code of `#` is 0xffa.
         value @ [0xff, 0xa0..=0xaf, ..] if is_huffman => count_symbols(value),
         value @ [b'#', ..] if !is_huffman => value.len(),
         _ => return None,
     };
+
     let mut replaced = BytesMut::from(before);
     write_length(&mut replaced, length);
     replaced.resize(replaced.len() + length, b'x');
     replaced.extend_from_slice(rest);
+
     let payload = Some(replaced.len() - FRAME_HEADER_BYTES).filter(|payload| *payload <= MAX_PAYLOAD_BYTES)?;
     replaced.get_mut(1..3)?.copy_from_slice(&u16::try_from(payload).ok()?.to_be_bytes());
     Some(replaced)
@@ -157,7 +167,9 @@ fn write_length(output: &mut BytesMut, length: usize) {
 /// Returns the decoded length of a Huffman-coded string.
 fn count_symbols(encoded: &[u8]) -> usize {
     // `offset` is the distance of the bits read so far from the first code of their length.
-    let (mut symbols, mut bits, mut offset) = (0, 0, 0);
+    let mut symbols = 0;
+    let mut bits = 0;
+    let mut offset = 0;
     for bit in encoded.iter().flat_map(|byte| (0..8).rev().map(move |shift| u32::from(byte >> shift & 1))) {
         let codes = CODES_PER_LENGTH.get(bits).copied().unwrap_or(u32::MAX);
         (symbols, bits, offset) = match (offset * 2 + bit).checked_sub(codes) {
@@ -183,12 +195,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
                 }
                 return Poll::Ready(Ok(()));
             }
+
             if is_off {
                 return Pin::new(&mut this.stream).poll_read(context, output);
             }
             if this.cleared == 0 && !this.input.is_empty() && this.inspect() {
                 continue;
             }
+
             let mut buffer = [0; 4096];
             let mut received = ReadBuf::new(&mut buffer);
             ready!(Pin::new(&mut this.stream).poll_read(context, &mut received))?;

@@ -201,7 +201,8 @@ pub async fn serve(listener: TcpListener, tls: Option<Arc<ServerConfig>>, port: 
 /// Accepts and serves the connections that the launcher relays, until the port is drained.
 pub async fn serve_socket(listener: UnixListener, origin: ConnectionOrigin, port: Arc<ServerPort>) {
     while let Some((stream, _)) = accept_next(&port, || listener.accept()).await {
-        let (port, connection) = (port.clone(), Connection { stream: Box::new(stream), origin: origin.clone() });
+        let port = port.clone();
+        let connection = Connection { stream: Box::new(stream), origin: origin.clone() };
         tokio::spawn(async move { port.serve_connection(std::future::ready(Some(connection)), "unix").await });
     }
 }

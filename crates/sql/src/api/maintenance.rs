@@ -117,14 +117,17 @@ impl Maintenance for ApiServer {
 
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         self.require_login(&request).await?;
+
         let size = self.engine.size();
         let index = self.engine.raft_index().cast_unsigned();
         let alarms = self.engine.alarms().list(AlarmType::None);
+
         // This is how Go prints an `AlarmMember`.
         let error = |alarm: &super::proto::AlarmMember| {
             format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
         };
         let refusal = self.engine.write_error().map(|refusal| refusal.to_string()).into_iter();
+
         Ok(Response::new(StatusResponse {
             header: self.header(),
             version: VERSION.to_string(),

@@ -92,7 +92,9 @@ impl ApiServer {
         tokens: TokenSigner,
         is_stopping: Receiver<bool>,
     ) -> Self {
-        let (limits, member, tokens) = (Arc::new(limits), Arc::new(member), Arc::new(tokens));
+        let limits = Arc::new(limits);
+        let member = Arc::new(member);
+        let tokens = Arc::new(tokens);
         Self { engine, limits, member, tokens, passwords: Arc::default(), is_leader_overdue: None, is_stopping }
     }
 

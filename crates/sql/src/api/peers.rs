@@ -139,6 +139,7 @@ async fn follow_leader(engine: &Engine, tls: &TlsFiles, mut live: watch::Receive
     let keys = |live: &[LiveServer]| -> Vec<String> {
         servers::forwarding_targets(live, own).into_iter().map(|server| server.facts.forward_key).collect()
     };
+
     loop {
         let servers = live.borrow_and_update().clone();
         let mut leader = None;
@@ -149,6 +150,7 @@ async fn follow_leader(engine: &Engine, tls: &TlsFiles, mut live: watch::Receive
             }
         }
         engine.set_forwarder(leader.clone().map(|(_, leader)| Arc::new(leader) as Arc<dyn WriteForwarder>));
+
         let usable = async {
             let Some((rank, leader)) = leader else { return };
             let checked = async {
@@ -163,6 +165,7 @@ async fn follow_leader(engine: &Engine, tls: &TlsFiles, mut live: watch::Receive
                 () = checked => {}
             }
         };
+
         let known = keys(&servers);
         tokio::select! {
             () = usable.then(|()| tokio::time::sleep(RETRY_INTERVAL)) => {}
@@ -233,8 +236,9 @@ impl PeerConnection {
         let request = request.header(KEY_HEADER, key).body(Full::new(body)).ok()?;
         self.0.ready().await.ok()?;
         let response = self.0.send_request(request).await.ok()?;
+
         let is_success = response.status().is_success();
-        Some(Limited::new(response.into_body(), MAX_REPLY_BYTES).collect().await.ok()?.to_bytes())
-            .filter(|_| is_success)
+        let reply = Limited::new(response.into_body(), MAX_REPLY_BYTES).collect().await.ok()?.to_bytes();
+        is_success.then_some(reply)
     }
 }

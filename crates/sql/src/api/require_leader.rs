@@ -82,12 +82,16 @@ fn no_leader() -> Status {
 pub async fn reject_without_leader(monitor: Option<&LeaderMonitor>, request: Request, next: Next) -> Response {
     let call = CallInfo::of(request.uri().path(), request.headers());
     let name = if call.protocol == CallProtocol::Grpc { "hasleader" } else { "grpc-metadata-hasleader" };
-    let Some(monitor) = monitor.filter(|_| request.headers().get(name).is_some_and(|value| value == "true")) else {
-        return next.run(request).await;
+    let requires_leader = request.headers().get(name).is_some_and(|value| value == "true");
+    let monitor = match monitor {
+        Some(monitor) if requires_leader => monitor,
+        _ => return next.run(request).await,
     };
+
     if monitor.engine.leader() == 0 {
         return call.reject(no_leader());
     }
+
     // The leader may have returned since the monitor's last check, so only later changes count for this call.
     let mut is_overdue = monitor.is_overdue.clone();
     is_overdue.mark_unchanged();

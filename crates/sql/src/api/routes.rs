@@ -56,6 +56,7 @@ impl ApiServer {
                 $server::new(self.clone()).max_decoding_message_size(most).max_encoding_message_size(usize::MAX)
             };
         }
+
         let (health, health_service) = tonic_health::server::health_reporter();
         drop(health);
         let services = Routes::new(sized!(KvServer))
@@ -68,6 +69,7 @@ impl ApiServer {
             .add_service(sized!(ElectionServer))
             .add_service(health_service);
         let services = services.prepare().into_axum_router();
+
         let guards =
             Guards { admission: AdmissionControl::new(most, self.limits.txn_operations), leader, api: self.clone() };
         services
@@ -112,7 +114,8 @@ async fn intercept(State(guards): State<Arc<Guards>>, request: Request, next: Ne
 
 /// Returns a refusal if the request's path must not be called over its kind of connection.
 fn refuse_origin(api: &ApiServer, request: &Request) -> Option<Response> {
-    let (path, origin) = (request.uri().path(), request.extensions().get::<ConnectionOrigin>());
+    let path = request.uri().path();
+    let origin = request.extensions().get::<ConnectionOrigin>();
     // Forwarded writes name their caller, so any client that could send them could act as `root`.
     if path.starts_with("/quorate/") && !origin.is_some_and(ConnectionOrigin::may_call_peer_routes) {
         return Some((StatusCode::FORBIDDEN, "only other quorate servers may call this route\n").into_response());
@@ -189,7 +192,8 @@ async fn ready(State(api): State<ApiServer>) -> Response {
 }
 
 async fn version() -> impl IntoResponse {
-    let (server, cluster) = (VERSION.to_string(), format!("{}.{}.0", VERSION.major, VERSION.minor));
+    let server = VERSION.to_string();
+    let cluster = format!("{}.{}.0", VERSION.major, VERSION.minor);
     let body = serde_json::json!({ "etcdserver": server, "etcdcluster": cluster, "storage": cluster });
     ([(header::CONTENT_TYPE, "application/json")], body.to_string())
 }
@@ -201,7 +205,9 @@ async fn metrics(State(api): State<ApiServer>) -> impl IntoResponse {
     let counts = engine.watch_hub().counts();
     let commits = engine.commit_metrics();
     let count = |counter: &std::sync::atomic::AtomicU64| counter.load(std::sync::atomic::Ordering::Relaxed);
-    let (requests, failed) = (count(&commits.requests), count(&commits.failed));
+    let requests = count(&commits.requests);
+    let failed = count(&commits.failed);
+
     let mut text = String::new();
     let revision = engine.header().revision.unsigned_abs();
     let keys = engine.key_count() as u64;
@@ -223,6 +229,7 @@ async fn metrics(State(api): State<ApiServer>) -> impl IntoResponse {
     ] {
         let _ = writeln!(text, "# TYPE {name} {kind}\n{name} {value}");
     }
+
     let CommitHistogram { buckets, sum_seconds: sum } = commits.histogram();
     for name in ["etcd_disk_wal_fsync_duration_seconds", "etcd_disk_backend_commit_duration_seconds"] {
         let _ = writeln!(text, "# TYPE {name} histogram");
@@ -233,5 +240,6 @@ async fn metrics(State(api): State<ApiServer>) -> impl IntoResponse {
         let all = buckets.last().map_or(0, |bucket| bucket.count);
         let _ = writeln!(text, "{name}_sum {sum}\n{name}_count {all}");
     }
+
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }

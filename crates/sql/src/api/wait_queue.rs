@@ -97,7 +97,8 @@ impl WaitQueue {
 
     /// Watches all keys of the queue for changes after `revision`.
     pub fn watch_all(&self, revision: i64) -> WatchResponses {
-        let (key, range_end) = (self.prefix.clone(), self.range_end());
+        let key = self.prefix.clone();
+        let range_end = self.range_end();
         self.watch([WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }], revision)
     }
 
@@ -168,6 +169,7 @@ impl WaitQueue {
         if place.own.create_revision != place.written_at && !self.refresh(place).await? {
             return Ok(false);
         }
+
         while let Some(ahead) = &place.ahead {
             let deletion_of = |key: &Bytes| WatchCreateRequest {
                 key: key.clone(),
@@ -176,6 +178,7 @@ impl WaitQueue {
             };
             let revision = place.own.header.map_or(0, |header| header.revision);
             let mut responses = self.watch([deletion_of(&ahead.key), deletion_of(&place.own.key)], revision);
+
             while let Some(response) = responses.next().await.transpose()? {
                 if response.canceled && response.compact_revision == 0 {
                     // The read below reports a missing permission. Any other refusal must not cause a busy loop.
@@ -185,10 +188,12 @@ impl WaitQueue {
                     break;
                 }
             }
+
             if !self.refresh(place).await? {
                 return Ok(false);
             }
         }
+
         Ok(true)
     }
 
@@ -198,7 +203,9 @@ impl WaitQueue {
         let ahead = RangeRequest { max_create_revision, keys_only: true, ..self.one_key(SortOrder::Descend) };
         let request = txn([], [Operation::RequestRange(ahead), read_key(&place.own.key)]);
         let response = self.api.txn_as(&self.caller, request).await?.response;
-        (place.own.header, place.ahead) = (response.header, key_in(&response, 0));
+
+        place.own.header = response.header;
+        place.ahead = key_in(&response, 0);
         Ok(key_in(&response, 1).is_some_and(|own| own.create_revision == place.own.create_revision))
     }
 

@@ -85,10 +85,12 @@ async fn handle_requests(
         let is_creation =
             |request: &WatchRequest| matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
         // The token may have expired since the stream was opened.
-        let (engine, caller) = (&api.engine, api.identify(&credentials));
+        let engine = &api.engine;
+        let caller = api.identify(&credentials);
         if arrived.iter().flatten().any(is_creation) {
             engine.catch_up_for(&caller).await;
         }
+
         for request in arrived {
             match request?.request_union {
                 Some(RequestUnion::CreateRequest(request)) => {
@@ -106,10 +108,12 @@ async fn handle_requests(
                 None => {}
             }
         }
+
         while watches.queue_length() > MAX_UNREAD_RESPONSES {
             tokio::time::sleep(UNREAD_POLL_INTERVAL).await;
         }
     }
+
     Ok(())
 }
 
@@ -164,10 +168,12 @@ impl WatchSession {
             if let Some(answer) = self.ready.pop_front() {
                 return Ok(answer);
             }
+
             if let Some(item) = self.watches.next() {
                 self.handle_message(item).await?;
                 continue;
             }
+
             if let Some(behind) = self.watches.next_unsynced() {
                 match self.api.engine.read_history(&behind).await {
                     Ok(past) => {
@@ -186,6 +192,7 @@ impl WatchSession {
                 }
                 continue;
             }
+
             let mut is_stopping = self.api.is_stopping.clone();
             tokio::select! {
                 () = self.watches.woken() => {}
@@ -226,6 +233,7 @@ impl WatchSession {
                 return Ok(());
             }
         };
+
         self.ready.push_back(answer);
         Ok(())
     }

@@ -132,6 +132,7 @@ impl AuthChange {
                 vec![RecordWrite::role(&role)]
             }
         };
+
         if !writes.is_empty() {
             writes.push(RecordWrite::setting(REVISION_KEY, &table.revision.saturating_add(1).to_be_bytes()));
         }

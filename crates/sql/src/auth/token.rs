@@ -96,7 +96,11 @@ impl TokenSigner {
 
     /// Reads the key file at most once per second, because the launcher replaces it when the CA is rotated.
     fn reload_key(&self, now: u64) {
-        let Some(path) = self.key_file.as_deref().filter(|_| self.key.read().read_at != now) else { return };
+        let Some(path) = self.key_file.as_deref() else { return };
+        if self.key.read().read_at == now {
+            return;
+        }
+
         let mut current = self.key.write();
         if std::mem::replace(&mut current.read_at, now) != now
             && let Some(key) = read_key(path)

@@ -35,6 +35,7 @@ pub(super) fn run(
             Err(RecvTimeoutError::Timeout) if shared.wal_pages() == 0 => continue,
             _ => {}
         }
+
         // Ignore failures. The next checkpoint retries, and the writer reports a full disk itself.
         let is_done = (0..MAX_PASSES).any(|_| checkpoint_passive(connection).unwrap_or(true));
         if is_done {

@@ -84,6 +84,7 @@ impl WriteCommand {
     /// Evaluates the command in `batch`, if the caller has the permissions for it.
     pub(super) fn apply(&self, batch: &mut WriteBatch<'_>, caller: &Caller) -> Result<CommandOutput, EngineError> {
         self.authorize(batch, caller)?;
+
         let (response, room) = match self {
             Self::Put(request) => {
                 let BudgetedResponse { response, permit } = batch.put(request)?;
@@ -107,6 +108,7 @@ impl WriteCommand {
                 (CommandResponse::Renew(LeaseKeepAliveResponse { header: None, id: request.id, ttl }), None)
             }
         };
+
         Ok(CommandOutput { response, room })
     }
 

@@ -91,6 +91,7 @@ impl Engine {
         if self.shared.finished.load(Ordering::Acquire) >= revision {
             return Ok(pending);
         }
+
         let mut after = None;
         loop {
             let mut rows = Vec::new();
@@ -104,6 +105,7 @@ impl Engine {
             }
             tokio::task::yield_now().await;
         }
+
         let mark = keyspace::revision_key(revision);
         self.write_locally(move |batch| {
             batch.run_in_transaction(|rows| store::set_pair(rows, "meta", b"finishedCompactRev", &mark))

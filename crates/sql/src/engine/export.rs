@@ -56,7 +56,8 @@ impl Engine {
     ) -> Result<ExportedFile<T>, EngineError> {
         let shared = self.shared.clone();
         let made = blocking(move || {
-            let (connection, dir) = (shared.values.connection(&shared.store)?, scratch_dir(&shared));
+            let connection = shared.values.connection(&shared.store)?;
+            let dir = scratch_dir(&shared);
             let file = durable::create_anonymous(&dir)?;
             let written = write_file(&connection, &file, Verification::Required, read);
             let metadata = written.map_err(|failure| export_failure(&shared, failure, &dir))?;
@@ -69,7 +70,8 @@ impl Engine {
     /// Starts a thread that exports the current data as an etcd database, and returns the reader for its output.
     /// Dropping the reader ends the thread.
     pub fn stream_snapshot(&self) -> Result<SpoolReader, EngineError> {
-        let (shared, estimate) = (self.shared.clone(), self.size().in_use);
+        let shared = self.shared.clone();
+        let estimate = self.size().in_use;
         let dir = scratch_dir(&shared);
         let watched = shared.clone();
         let must_hurry = move || watched.wal_pages() > MAX_WAL_PAGES || watched.store.is_vacuuming();
@@ -205,11 +207,15 @@ fn write_buckets(
     writer: &mut BulkWriter<impl Write>,
     verification: Verification,
 ) -> Result<(), ExportError> {
-    let expected = DataChecksum::stored(reading)?.filter(|_| verification == Verification::Required);
+    let stored = DataChecksum::stored(reading)?;
+    let expected = if verification == Verification::Required { stored } else { None };
     let mut found = expected.map(|_| DataChecksum::of_buckets(reading)).transpose()?;
+
     for bucket in ETCD_BUCKETS {
         if bucket == "key" {
-            let (mut key, mut record, mut written) = (Vec::new(), Vec::new(), Ok(()));
+            let mut key = Vec::new();
+            let mut record = Vec::new();
+            let mut written = Ok(());
             store::scan(reading, 0, |row| {
                 if let Some(found) = &mut found {
                     found.add_row(row);

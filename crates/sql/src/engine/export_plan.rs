@@ -87,7 +87,9 @@ fn measure_rows(
     ids: Range<i64>,
     mut each: impl FnMut(RecordSize) -> io::Result<()>,
 ) -> Result<(), ExportError> {
-    let (mut key, mut record, mut outcome) = (Vec::new(), Vec::new(), Ok(()));
+    let mut key = Vec::new();
+    let mut record = Vec::new();
+    let mut outcome = Ok(());
     store::scan_keys_in(connection, ids, |row, value_length| {
         keyspace::encode(&row.change(), &mut key, &mut record);
         outcome =

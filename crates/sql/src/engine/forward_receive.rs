@@ -48,7 +48,8 @@ impl WriteRequest for ReceivedBatch {
     }
 
     fn answer(self: Box<Self>, committed: Result<(), EngineError>) {
-        let _ = self.reply.send(self.results.filter(|_| committed.is_ok()));
+        let results = if committed.is_ok() { self.results } else { None };
+        let _ = self.reply.send(results);
     }
 
     fn is_wanted(&self) -> bool {
@@ -92,7 +93,8 @@ impl Engine {
     /// Returns an encoded request without commands. The leader replies to it only if it could commit a batch now.
     #[must_use]
     pub fn forwarding_probe(&self) -> Bytes {
-        let (cluster, id) = (self.identity().cluster_id, BatchId::default().encode());
+        let cluster = self.identity().cluster_id;
+        let id = BatchId::default().encode();
         ForwardRequest { cluster, id, ..ForwardRequest::default() }.encode_to_vec().into()
     }
 

@@ -40,34 +40,44 @@ impl BatchWriter {
     ) -> Result<(), EngineError> {
         let shared = self.shared.clone();
         let Some(following) = &shared.following else { return Ok(()) };
+
         let has_other_writers = remote.others_wrote_at.is_some_and(|at| at.elapsed() < OTHER_WRITERS_TTL);
-        let leader = following.forwarding.leader.borrow().clone().filter(|_| has_other_writers);
+        let leader = if has_other_writers { following.forwarding.leader.borrow().clone() } else { None };
+        let Some(leader) = leader else {
+            return self.commit_shared(remote, vec![first], None).map(drop);
+        };
+        let can_forward = first.forwardable().is_some() && following.outage().is_none();
+
         // Reserve the memory for the responses now, because a write that the leader has applied can no longer be
         // refused.
         let mut reserved = BudgetReservation::default();
-        let leader = leader.filter(|_| first.forwardable().is_some() && following.outage().is_none());
-        let Some(leader) = leader.filter(|_| shared.room.try_reserve(&mut reserved, RESERVED_REPLY_BYTES).is_ok())
-        else {
+        if !can_forward || shared.room.try_reserve(&mut reserved, RESERVED_REPLY_BYTES).is_err() {
+            drop(leader);
             return self.commit_shared(remote, vec![first], None).map(drop);
-        };
+        }
+
         let (requests, commands) = self.collect_forwardable(remote, first);
         let begun = clock::monotonic();
         remote.last_forwarded.number += 1;
-        let (id, member_id) = (remote.last_forwarded, shared.identity.member_id);
+        let id = remote.last_forwarded;
+        let member_id = shared.identity.member_id;
         let known = Some(WireEntry::from_position(remote.journal.position()));
         let request = ForwardRequest { cluster: shared.identity.cluster_id, id: id.encode(), known, commands };
         let mut pending = leader.send(request.encode_to_vec().into());
+
         let count = requests.len();
         let decode = move |reply: Option<Bytes>| {
             let bytes = reply.as_ref()?.len() as u64;
             let reply = ForwardReply::decode(reply?).ok().filter(|reply| reply.results.len() == count)?;
             Some((reply, bytes))
         };
+
         let waited = remote.runtime.block_on(async { tokio::time::timeout(FORWARD_TIMEOUT, &mut pending).await });
         let may_still_reply = waited.is_err();
         if let Some((mut reply, bytes)) = waited.ok().and_then(decode) {
             let results = std::mem::take(&mut reply.results);
-            let (seq, revision) = (remote.journal.position().seq, shared.revision());
+            let seq = remote.journal.position().seq;
+            let revision = shared.revision();
             return match self.catch_up_to_reply(remote, reply) {
                 Ok(true) => {
                     // This batch accounts for at most one entry, and for one revision for each command.
@@ -75,6 +85,7 @@ impl BatchWriter {
                     if remote.journal.position().seq > seq + 1 || revisions > count {
                         remote.others_wrote_at = Some(clock::monotonic());
                     }
+
                     following.forwarding.note_reply();
                     let deadline = clock::monotonic() + (begun.elapsed() / 3).min(MAX_GATHER_DELAY);
                     remote.returning = Some(ReturningClients { count, deadline });
@@ -90,6 +101,7 @@ impl BatchWriter {
                 Err(refusal) => answer_all(requests, Err(refusal)),
             };
         }
+
         log(LogLevel::Info, "the leader did not commit the forwarded writes in time; committing them directly", &[]);
         following.forwarding.leader.send_replace(None);
         if let Some(requests) = self.commit_shared(remote, requests, Some(id))? {
@@ -120,7 +132,9 @@ impl BatchWriter {
         remote: &ReplicaWriterState,
         first: Box<dyn WriteRequest>,
     ) -> (WriteRequests, Vec<WireCommand>) {
-        let (mut requests, mut commands, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut requests = Vec::new();
+        let mut commands = Vec::new();
+        let mut bytes = 0;
         let mut next = Some(first);
         while let Some(request) = next.take() {
             let command = request.forwardable().cloned().map(WireCommand::from_command).unwrap_or_default();

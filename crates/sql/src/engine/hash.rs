@@ -32,7 +32,8 @@ impl Engine {
         self.read_barrier().await?;
         // Rows of an unfinished compaction would change the hash.
         let _settled = self.remove_compacted_rows().await?;
-        let (newest, compacted) = (self.shared.revision(), self.shared.finished.load(Ordering::Acquire));
+        let newest = self.shared.revision();
+        let compacted = self.shared.finished.load(Ordering::Acquire);
         if revision > 0 && revision < compacted {
             return Err(EngineError::Compacted);
         }
@@ -57,20 +58,24 @@ fn compute_hash_kv(shared: &Arc<EngineState>, revision: i64, compacted: i64) -> 
     // A record at or before the compact revision counts only if it is still its key's current version at `revision`. If
     // no key exists at `revision`, all of those records count.
     let is_any_alive = {
-        let (index, mut is_any) = (shared.index(), false);
+        let index = shared.index();
+        let mut is_any = false;
         index.for_each_at(revision, |_, _| {
             is_any = true;
             false
         });
         is_any
     };
+
     let mut sum = crc32c_append(0, b"key");
-    let (mut row_key, mut value) = (Vec::new(), Vec::new());
+    let mut row_key = Vec::new();
+    let mut value = Vec::new();
     shared.values.with_connection(&shared.store, |connection| {
         store::scan(connection, 0, |one| {
             if one.revision > revision {
                 return Ok(false);
             }
+
             let is_deletion = one.kind == RowKind::Deletion;
             if one.revision <= compacted {
                 let is_kept = !is_any_alive
@@ -79,10 +84,12 @@ fn compute_hash_kv(shared: &Arc<EngineState>, revision: i64, compacted: i64) -> 
                     return Ok(true);
                 }
             }
+
             keyspace::encode(&one.change(), &mut row_key, &mut value);
             sum = crc32c_append(crc32c_append(sum, &row_key), &value);
             Ok(true)
         })
     })?;
+
     Ok(sum)
 }

@@ -64,7 +64,8 @@ impl Engine {
     /// Takes part in the hash comparisons. Returns only if the local copy is damaged or deleted.
     pub(super) async fn compare_copies(&self) -> EngineError {
         let Some(following) = &self.shared.following else { return std::future::pending().await };
-        let (mut round, mut answered) = (None, None);
+        let mut round = None;
+        let mut answered = None;
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             // A deleted file stays readable while it is open, so nothing else would detect the deletion.

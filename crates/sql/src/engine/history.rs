@@ -35,7 +35,9 @@ impl Engine {
     /// # Errors
     /// `EngineError::Compacted` if the watcher's next revision has been compacted.
     pub async fn read_history(&self, behind: &UnsyncedWatcher) -> Result<HistoryPage, EngineError> {
-        let (shared, behind, newest) = (self.shared.clone(), behind.clone(), self.shared.hub.revision());
+        let shared = self.shared.clone();
+        let behind = behind.clone();
+        let newest = self.shared.hub.revision();
         if behind.next < shared.compacted() {
             return Err(EngineError::Compacted);
         }
@@ -48,9 +50,13 @@ impl Engine {
 }
 
 fn read_page(shared: &Arc<EngineState>, behind: &UnsyncedWatcher, newest: i64) -> Result<HistoryPage, EngineError> {
-    let (mut changes, mut next): (Vec<ChangeSet>, i64) = (Vec::new(), newest + 1);
-    let (mut bytes, mut rows, mut last_revision) = (0, 0, None);
+    let mut changes: Vec<ChangeSet> = Vec::new();
+    let mut next = newest + 1;
+    let mut bytes = 0;
+    let mut rows = 0;
+    let mut last_revision = None;
     let range = &behind.wanted.range;
+
     let scanned = shared.values.with_connection(&shared.store, |connection| {
         let first = store::first_row_from(connection, behind.next)?;
         store::scan(connection, first, |one| {
@@ -67,13 +73,19 @@ fn read_page(shared: &Arc<EngineState>, behind: &UnsyncedWatcher, newest: i64) -
             if !range.contains(one.key) || one.kind == RowKind::Bump {
                 return Ok(true);
             }
-            let (key, value) = (Bytes::copy_from_slice(one.key), Bytes::copy_from_slice(one.value));
+
+            let key = Bytes::copy_from_slice(one.key);
+            let value = Bytes::copy_from_slice(one.value);
             let version = KeyVersion::of(one, u32::try_from(value.len()).unwrap_or(u32::MAX));
             let indexed = shared.index().find(&key, revision).filter(|indexed| indexed.row == one.id);
             indexed.map_or(Ok(()), |indexed| indexed.verify(&value))?;
             let previous = shared.index().find(&key, revision - 1);
+
             bytes += key.len() + value.len();
-            bytes += previous.filter(|_| behind.wanted.previous).map_or(0, |previous| previous.size as usize);
+            if behind.wanted.previous {
+                bytes += previous.map_or(0, |previous| previous.size as usize);
+            }
+
             let event = ChangeEvent { key, version, value, previous };
             match changes.last_mut().filter(|last| last.revision == revision) {
                 Some(last) => last.events.push(event),
@@ -82,6 +94,7 @@ fn read_page(shared: &Arc<EngineState>, behind: &UnsyncedWatcher, newest: i64) -
             Ok(true)
         })
     });
+
     scanned.map_err(|error| shared.note_damage(error))?;
     Ok(HistoryPage { changes, next })
 }

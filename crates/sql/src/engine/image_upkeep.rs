@@ -87,7 +87,8 @@ impl Engine {
     pub async fn store_images(&self, policy: ImagePolicy) {
         let Some(following) = &self.shared.following else { return std::future::pending().await };
         let mut tables = following.database.clone().tables();
-        let (mut known, mut interval) = (None, CHECK_INTERVAL);
+        let mut known = None;
+        let mut interval = CHECK_INTERVAL;
         let mut backoff = Backoff::new(2 * CHECK_INTERVAL, MAX_RETRY_INTERVAL);
         loop {
             tokio::time::sleep(interval).await;
@@ -122,6 +123,7 @@ impl Engine {
             Some(known) if known.seq == newest.map_or(0, |image| image.seq) => known,
             other => other.insert(self.measure_image(following, tables, newest).await?),
         };
+
         let facts = ImageStats {
             entries_since: self.applied_seq() - known.seq,
             bytes_since: known.bytes_then + following.applied_bytes.load(Ordering::Relaxed) - known.applied_then,
@@ -130,12 +132,14 @@ impl Engine {
             data_bytes_now: self.size().in_use,
             is_damaged: newest.is_some_and(|image| image.is_damaged),
         };
+
         if policy.is_due(facts) {
             let seq = self.store_image(tables).await?;
             log(LogLevel::Info, "stored an image of the data in the shared database", &[("entry", &seq)]);
         } else if !known.is_trimmed && known.seen_at.elapsed() > TRIM_DELAY {
             // An interrupted trim may have left older images behind.
             image::trim_images(tables, known.seq).await?;
+
             // The entries before the image help a returning server to catch up, unless they are much larger than the
             // image.
             let worthwhile = 2 * known.packed_bytes + MIN_RECLAIM_BYTES;
@@ -144,6 +148,7 @@ impl Engine {
             }
             known.is_trimmed = true;
         }
+
         Ok(())
     }
 
@@ -158,7 +163,8 @@ impl Engine {
         let (seq, parts) = image.map_or((0, 0), |image| (image.seq, image.parts.unsigned_abs()));
         let manifest = image::manifest(tables, seq).await?;
         let packed_bytes = manifest.as_ref().map_or(parts.saturating_sub(1) * PART_BYTES, |found| found.packed_bytes);
-        let (until, applied_then) = (self.applied_seq(), following.applied_bytes.load(Ordering::Relaxed));
+        let until = self.applied_seq();
+        let applied_then = following.applied_bytes.load(Ordering::Relaxed);
         Ok(KnownImage {
             seq,
             packed_bytes,

@@ -340,9 +340,11 @@ impl KeyIndex {
     pub fn count(&self, range: &KeyRange, after: Option<&[u8]>, revision: i64, most: usize) -> PartialCount {
         let mut count = 0;
         for (seen, (block, part)) in self.blocks_in_range(range, after).enumerate() {
-            let last = part.end.checked_sub(1).filter(|_| !part.is_empty()).map(|last| &block.keys[last].0);
+            let last = if part.is_empty() { None } else { Some(&block.keys[part.end - 1].0) };
             count += block.count(part, revision);
-            if let Some(last) = last.filter(|_| seen + 1 >= most) {
+            if let Some(last) = last
+                && seen + 1 >= most
+            {
                 return PartialCount { count, next: Some(last.clone()) };
             }
         }
@@ -372,7 +374,10 @@ impl KeyIndex {
         removed: &mut Vec<i64>,
     ) -> Option<Bytes> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let (mut last, mut empty, mut seen) = (None, Vec::new(), 0);
+        let mut last = None;
+        let mut empty = Vec::new();
+        let mut seen = 0;
+
         for (first, block) in self.blocks.range_mut::<[u8], _>((from, Bound::Unbounded)) {
             seen += block.keys.len();
             block.keys.retain_mut(|(_, versions)| !versions.compact(revision, removed));
@@ -387,6 +392,7 @@ impl KeyIndex {
                 break;
             }
         }
+
         for first in empty {
             self.blocks.remove(&first);
         }

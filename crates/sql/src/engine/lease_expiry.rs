@@ -137,12 +137,15 @@ impl Engine {
             Ok(batch.next_seq())
         };
         let announced = self.write(announce).await?;
-        let (begun, mut backoff) = (clock::monotonic(), Backoff::new(MIN_REPORT_POLL_INTERVAL, EXPIRY_INTERVAL));
+
+        let begun = clock::monotonic();
+        let mut backoff = Backoff::new(MIN_REPORT_POLL_INTERVAL, EXPIRY_INTERVAL);
         while begun.elapsed() < REPORT_TIMEOUT {
             let reports = self.reports_of_others(following, tables.servers().await?);
             if reports.iter().all(|report| report.as_of >= announced) {
                 let own = following.uncommitted_renewals();
-                let (mut leases, now) = (self.shared.leases(), clock::monotonic());
+                let mut leases = self.shared.leases();
+                let now = clock::monotonic();
                 for (id, millis) in reports.into_iter().flat_map(|report| report.remaining).chain(own) {
                     leases.extend_to(id, Duration::from_millis(millis), now);
                 }
@@ -150,6 +153,7 @@ impl Engine {
             }
             backoff.wait().await;
         }
+
         Ok(false)
     }
 

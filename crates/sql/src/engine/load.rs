@@ -52,19 +52,23 @@ pub(super) fn load(
     let connection = store.connect()?;
     let alarms = AlarmStore::default();
     let failed = |source| store.sqlite_error("read", source);
+
     let stored = DataChecksum::stored(&connection).map_err(failed)?;
     let mut found = following.as_ref().map(|_| DataChecksum::of_buckets(&connection)).transpose().map_err(failed)?;
     let (index, read) = read_index(&store, &connection, found.as_mut())?;
     stored.zip(found).map_or(Ok(()), |(stored, found)| stored.verify(found)).map_err(failed)?;
     // A copy from an earlier version has no checksum until its next commit.
     let checksum = stored.or(found);
+
     let loaded = read_remaining_state(&connection, &settings, &alarms, index, read)
         .map_err(|source| store.sqlite_error("read", source))?;
     let values = ValueCache::default();
     values.return_connection(connection);
+
     let hub = Arc::<WatchHub>::default();
     hub.set_initial_revision(loaded.revision);
     hub.compact(loaded.compacted);
+
     Ok(EngineState {
         store,
         identity: loaded.identity,
@@ -102,13 +106,15 @@ fn read_index(
     let (full, batches) = mpsc::sync_channel::<Vec<(Bytes, KeyVersion)>>(MAX_QUEUED_MESSAGES);
     std::thread::scope(|scope| {
         let indexing = std::thread::Builder::new().name("index".into()).spawn_scoped(scope, move || {
-            let (mut index, mut part) = (KeyIndex::default(), Vec::new());
+            let mut index = KeyIndex::default();
+            let mut part = Vec::new();
             // Inserting in key order is fast, in whatever order the keys were written. The sort is stable, so versions
             // stay in order.
             let mut add = |part: &mut Vec<(Bytes, KeyVersion)>| {
                 part.sort_by(|(one, _), (other, _)| one.cmp(other));
                 part.drain(..).for_each(|(key, version)| index.insert(key, version));
             };
+
             for batch in batches {
                 part.extend(batch);
                 if part.len() >= ROWS_PER_SORT {
@@ -119,7 +125,9 @@ fn read_index(
             index
         });
         let indexing = indexing.map_err(|source| store.spawn_error(source))?;
-        let (mut revision, mut batch) = (INITIAL_REVISION, Vec::with_capacity(ROWS_PER_MESSAGE));
+
+        let mut revision = INITIAL_REVISION;
+        let mut batch = Vec::with_capacity(ROWS_PER_MESSAGE);
         let mut add = |one: &LogRow<'_>, version| {
             revision = revision.max(one.revision);
             batch.push((Bytes::copy_from_slice(one.key), version));
@@ -134,6 +142,7 @@ fn read_index(
                 add(one, KeyVersion::of(one, u32::try_from(one.value.len()).unwrap_or(u32::MAX)).with_check(one.value))
             }),
         };
+
         let _ = full.send(batch);
         drop(full);
         let index = indexing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -151,7 +160,9 @@ fn read_remaining_state(
 ) -> rusqlite::Result<LoadedState> {
     let compacted = store::compact_revision(connection)?;
     let revision = newest.max(compacted);
-    let (now, mut leases) = (clock::monotonic(), LeaseStore::default());
+
+    let now = clock::monotonic();
+    let mut leases = LeaseStore::default();
     for (key, value) in store::pairs(connection, "lease")? {
         if let (Ok(id), Some(ttl)) = (key.try_into().map(i64::from_be_bytes), schema::lease_ttl(&value)) {
             leases.insert(id, Lease::granted(ttl, now));
@@ -164,11 +175,13 @@ fn read_remaining_state(
         });
     }
     leases.renew_all(now, settings.election_timeout);
+
     for AlarmId { member, kind } in
         store::pairs(connection, "alarm")?.iter().filter_map(|(key, _)| alarm_store::decode_key(key))
     {
         alarms.set(member, kind, true);
     }
+
     let id = |name| store::setting(connection, name).map(|id| id.unwrap_or_default().cast_unsigned());
     Ok(LoadedState {
         index,

@@ -84,11 +84,12 @@ impl RangeSelection {
         let range = KeyRange::of(&request.key, &request.range_end);
         // Without a sort order or filters, the keys beyond the limit only need to be counted.
         let is_cut = request.sort_order == SortOrder::None as i32 && !is_filtered(request);
-        let kept = match limit(request).filter(|_| is_cut) {
+        let kept = match limit(request) {
             _ if request.count_only => 0,
-            Some(limit) => limit.saturating_add(1),
-            None => usize::MAX,
+            Some(limit) if is_cut => limit.saturating_add(1),
+            _ => usize::MAX,
         };
+
         let after = self.next.take();
         if self.entries.len() < kept {
             self.next = index.visit(&range, after.as_deref(), revision, most, |key, version| {
@@ -174,11 +175,13 @@ pub fn respond(
 ) -> Result<RangeResponse, EngineError> {
     let is_by_value = sorts_by_value(request) && !request.count_only;
     let mut more = !is_by_value && selection.finish(request);
+
     let mut kvs = Vec::with_capacity(selection.entries.len());
     for (key, version) in selection.entries {
         let value = if request.keys_only && !is_by_value { Bytes::new() } else { value(&version)? };
         kvs.push(key_value(key, &version, value));
     }
+
     if is_by_value {
         kvs.sort_by(|one, other| one.value.cmp(&other.value));
         if sort_order_and_target(request).0 == SortOrder::Descend {
@@ -191,6 +194,7 @@ pub fn respond(
             }
         }
     }
+
     let header = Some(ResponseHeader { revision: newest, ..ResponseHeader::default() });
     Ok(RangeResponse { header, kvs, more, count: selection.count })
 }

@@ -47,9 +47,12 @@ impl Engine {
         let header = self.header();
         // Permissions are published before revisions, so this check is at least as new as the data.
         self.authorize_range(caller, &request)?;
+
         let revision = if request.revision > 0 { request.revision } else { header.revision };
         check_revision(revision, header.revision, self.shared.compacted())?;
-        let (engine, range) = (self.clone(), KeyRange::of(&request.key, &request.range_end));
+
+        let engine = self.clone();
+        let range = KeyRange::of(&request.key, &request.range_end);
         let cursor = RangeCursor {
             engine,
             request,
@@ -61,6 +64,7 @@ impl Engine {
             permit: None,
             is_finished: false,
         };
+
         Ok(stream::try_unfold(cursor, |mut cursor| async move {
             if cursor.is_finished { Ok(None) } else { Ok(Some((cursor.next_chunk().await?, cursor))) }
         }))
@@ -73,21 +77,29 @@ impl RangeCursor {
         let (entries, bytes) = self.select().await;
         let shared = &self.engine.shared;
         self.permit = shared.room.acquire(bytes).await?;
+
         let with_values = !self.request.keys_only;
-        let missing = self.engine.uncached_rows(entries.iter().filter(|_| with_values).map(|(_, version)| version));
+        let missing = if with_values {
+            self.engine.uncached_rows(entries.iter().map(|(_, version)| version))
+        } else {
+            Vec::new()
+        };
         let read = self.engine.read_rows(missing).await?;
         let mut chunk = RangeResponse::default();
         for (key, version) in entries {
             let value = if with_values { find_value(shared, &read, &version)? } else { Bytes::new() };
             chunk.kvs.push(range::key_value(key, &version, value));
         }
+
         self.sent += chunk.kvs.len();
         if self.is_finished || self.sent == self.limit() {
             let rest = if self.is_finished { 0 } else { self.count_rest().await };
             chunk.count = i64::try_from(self.sent + rest).unwrap_or(i64::MAX);
-            (chunk.header, chunk.more) = (Some(self.header), rest > 0 && !self.request.count_only);
+            chunk.header = Some(self.header);
+            chunk.more = rest > 0 && !self.request.count_only;
             self.is_finished = true;
         }
+
         // A compaction during the read may have removed keys from the chunk.
         check_revision(self.revision, self.header.revision, self.engine.shared.compacted())?;
         Ok(chunk)
@@ -99,7 +111,9 @@ impl RangeCursor {
 
     /// Returns the keys of the next chunk, and the bytes that they need. The result is empty only at the end.
     async fn select(&mut self) -> (Vec<(Bytes, KeyVersion)>, u64) {
-        let (mut entries, mut bytes, wanted) = (Vec::new(), 0, self.limit() - self.sent);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let wanted = self.limit() - self.sent;
         while wanted > 0 && entries.is_empty() && !self.is_finished {
             tokio::task::consume_budget().await;
             let index = self.engine.shared.index();
@@ -120,7 +134,8 @@ impl RangeCursor {
         loop {
             let PartialCount { count, next } =
                 self.engine.shared.index().count(&self.range, self.after.as_deref(), self.revision, KEYS_PER_STEP);
-            (rest, self.after) = (rest + count, next);
+            rest += count;
+            self.after = next;
             if self.after.is_none() {
                 return rest;
             }

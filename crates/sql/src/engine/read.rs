@@ -76,6 +76,7 @@ impl Engine {
     ) -> Result<BudgetedResponse<RangeResponse>, EngineError> {
         let at = if request.revision > 0 { request.revision } else { newest };
         check_revision(at, newest, self.shared.compacted())?;
+
         let mut selection = RangeSelection::default();
         // A typical page takes one step to collect its keys, and another to count the rest.
         let is_long = (0..2).all(|_| selection.step(&self.shared.index(), request, at, KEYS_PER_STEP));
@@ -84,20 +85,24 @@ impl Engine {
             if selection.entries.len() >= KEYS_PER_STEP {
                 collecting = Some(self.shared.room.acquire_scan_slot().await?);
             }
-            let (shared, request) = (self.shared.clone(), request.clone());
+            let shared = self.shared.clone();
+            let request = request.clone();
             let rest = move || {
                 while selection.step(&shared.index(), &request, at, KEYS_PER_STEP) {}
                 selection
             };
             selection = blocking(rest).await.map_err(|_| EngineError::Stopped)?;
         }
+
         let room = self.shared.room.acquire(selection.prepare_and_measure(request)).await?;
         drop(collecting);
+
         let versions = selection.entries.iter().map(|(_, version)| version);
         let missing = if range::needs_values(request) { self.uncached_rows(versions) } else { Vec::new() };
         let read = self.read_rows(missing).await?;
         let answer =
             range::respond(request, selection, newest, &mut |version| find_value(&self.shared, &read, version))?;
+
         // A compaction during the read may have removed keys from the result.
         check_revision(at, newest, self.shared.compacted())?;
         Ok(BudgetedResponse { response: answer, permit: room })
@@ -130,7 +135,9 @@ impl Engine {
         } else {
             self.read_barrier().await?;
         }
-        let (engine, caller) = (self.clone(), caller.clone());
+
+        let engine = self.clone();
+        let caller = caller.clone();
         blocking(move || {
             for _ in 0..MAX_READ_ATTEMPTS {
                 // Permissions are published before revisions, so this check is at least as new as the data.
@@ -153,7 +160,7 @@ impl Engine {
     pub async fn previous_values(&self, events: &[&ChangeEvent]) -> Result<Vec<Option<KeyValue>>, EngineError> {
         let compacted = self.shared.compacted();
         // The previous value is no longer available if the event's revision was compacted.
-        let known = |event: &ChangeEvent| event.previous.filter(|_| event.version.revision > compacted);
+        let known = |event: &ChangeEvent| if event.version.revision > compacted { event.previous } else { None };
         let versions: Vec<KeyVersion> = events.iter().filter_map(|event| known(event)).collect();
         let read = self.read_rows(self.uncached_rows(versions.iter())).await?;
         Ok(events
@@ -199,11 +206,13 @@ fn read_txn(
 ) -> Result<BudgetedResponse<TxnResponse>, EngineError> {
     let nothing = HashMap::new();
     let mut value = |version: &KeyVersion| find_value(shared, &nothing, version);
+
     let mut succeeded = true;
     for compare in &request.compare {
         let found = shared.index().collect_range(&KeyRange::of(&compare.key, &compare.range_end), newest);
         succeeded = succeeded && holds(compare, &found, &mut value)?;
     }
+
     let branch = if succeeded { &request.success } else { &request.failure };
     let ranges = || {
         branch.iter().filter_map(|operation| match &operation.request {
@@ -212,6 +221,7 @@ fn read_txn(
         })
     };
     ranges().try_for_each(|range| check_revision(range.revision, newest, shared.compacted()))?;
+
     let select = |range: &RangeRequest| {
         let at = if range.revision > 0 { range.revision } else { newest };
         let mut selection = RangeSelection::of(&shared.index(), range, at);
@@ -219,11 +229,13 @@ fn read_txn(
     };
     let selections: Vec<(u64, RangeSelection)> = ranges().map(select).collect();
     let room = shared.room.acquire_blocking(selections.iter().map(|(cost, _)| cost).sum())?;
+
     let mut responses = Vec::new();
     for (range, (_, selection)) in ranges().zip(selections) {
         let answer = range::respond(range, selection, newest, &mut value)?;
         responses.push(ResponseOp { response: Some(Response::ResponseRange(answer)) });
     }
+
     check_revision(newest, newest, shared.compacted())?;
     let header = Some(ResponseHeader { revision: newest, ..shared.header() });
     Ok(BudgetedResponse { response: TxnResponse { header, succeeded, responses }, permit: room })

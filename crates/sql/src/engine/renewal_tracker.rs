@@ -54,7 +54,8 @@ impl RenewalTracker {
         self.waiting += 1;
         let new = TrackedLease { ttl, waiting: 0, committed_until: now, expires: now, credit: MAX_CREDIT };
         let lease = self.leases.entry(id).or_insert(new);
-        (lease.ttl, lease.waiting) = (ttl, lease.waiting + 1);
+        lease.ttl = ttl;
+        lease.waiting += 1;
     }
 
     /// Records the end of a renewal that arrived at `begun`. `committed` is the TTL in the response, which is zero for
@@ -65,10 +66,13 @@ impl RenewalTracker {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.waiting = lease.waiting.saturating_sub(1);
         if let Some(ttl) = committed {
-            (lease.ttl, lease.committed_until) = (Some(ttl), begun + ttl);
+            lease.ttl = Some(ttl);
+            lease.committed_until = begun + ttl;
             self.last_progress = now;
         }
-        (lease.expires, lease.credit) = (now + lease.ttl.unwrap_or_default(), MAX_CREDIT);
+
+        lease.expires = now + lease.ttl.unwrap_or_default();
+        lease.credit = MAX_CREDIT;
         if lease.waiting == 0 && lease.expires <= now {
             self.leases.remove(&id);
         }

@@ -90,7 +90,8 @@ impl ReplicaState {
     /// Checks whether commits hang, so that the host may be a deposed primary even if it reports no standby.
     pub(super) fn is_host_suspect(&self) -> bool {
         // The failure of a read must not count, or reads could never recover without a commit.
-        let (availability, now) = (self.availability.lock(), clock::monotonic());
+        let availability = self.availability.lock();
+        let now = clock::monotonic();
         availability.is_hanging(DatabaseActivity::Heartbeat, now)
             || availability.failure(DatabaseActivity::Heartbeat).is_some_and(|error| error.may_be_deposed())
     }

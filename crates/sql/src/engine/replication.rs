@@ -35,6 +35,7 @@ impl EngineState {
         outcome: DatabaseResult<T>,
     ) -> Result<T, EngineError> {
         let Some(following) = &self.following else { return Ok(outcome?) };
+
         // Hold the lock until the leases are extended, so that no task sees an expired lease after the outage has
         // ended.
         let mut availability = following.availability.lock();
@@ -54,6 +55,7 @@ impl EngineState {
                     // Heartbeats can commit while appends cannot, so this outage may have begun much earlier.
                     self.leases().extend_all(following.last_entry_at.lock().elapsed(), now);
                 }
+
                 availability.fail(activity, error.clone());
                 drop(availability);
                 if is_new && !error.invalidates_copy() {
@@ -174,9 +176,11 @@ impl Engine {
 
     /// Queries the newest entry, once for all the reads that are waiting.
     async fn serve_reads(&self, following: &ReplicaState, mut reads: mpsc::Receiver<WaitingRead>) -> EngineError {
-        let (mut tables, mut waiting) = (following.database.clone().tables(), Vec::new());
+        let mut tables = following.database.clone().tables();
+        let mut waiting = Vec::new();
         loop {
             let _ = tokio::time::timeout(POLL_INTERVAL, reads.recv_many(&mut waiting, MAX_WAITING_READS)).await;
+
             let known = *following.position.borrow();
             following.begin(DatabaseActivity::Read, 0);
             // A poll needs no proof that the host is the primary, unless the host seems to have lost entries.
@@ -186,6 +190,7 @@ impl Engine {
                 Some(polled) => polled,
                 None => tables.confirm_newest(following.is_host_suspect()).await,
             };
+
             let newest = newest.and_then(|newest| {
                 if known.freshness(newest, || tables.place())? == CopyFreshness::Behind {
                     self.request_catch_up(newest.seq);
@@ -193,10 +198,12 @@ impl Engine {
                 following.newest_seen.store(newest.seq, Ordering::Relaxed);
                 Ok(newest.seq)
             });
+
             let newest = self.shared.record_outcome(DatabaseActivity::Read, newest);
             for read in waiting.drain(..) {
                 let _ = read.send(newest.clone());
             }
+
             if let Err(EngineError::Database(error)) = newest
                 && error.invalidates_copy()
             {
@@ -217,15 +224,18 @@ impl Engine {
                 // The next regular heartbeat is the retry.
                 let _ = self.commit_heartbeat(following, &mut *tables).await;
             }
+
             let is_committed = self.heartbeat_round(following, &mut *tables).await.is_ok();
             let own = following.own.lock().facts.clone();
             if let Some(url) = following.observer.lock().senior_clone_url(&own) {
                 return DatabaseError::Cloned(url).into();
             }
+
             // Clients may have stopped trying, and only an append shows that appends work again.
             let failure = following.availability.lock().failure(DatabaseActivity::Append);
             let id = self.shared.identity.member_id;
-            if let Some(failure) = failure.filter(|_| is_committed)
+            if let Some(failure) = failure
+                && is_committed
                 && (!matches!(*failure, DatabaseError::Full(_)) || tables.check_space(id).await.is_ok())
             {
                 let _ = self.append_empty_entry().await;
@@ -270,9 +280,10 @@ impl Engine {
         let own = following.own.lock().clone();
         let seen = following.observer.lock().observe(&own, rows, clock::monotonic());
         following.live.send_if_modified(|live| std::mem::replace(live, seen.live) != *live);
-        match seen.forgotten.first().filter(|_| self.is_leader()) {
-            Some(gone) => tables.forget_server(*gone).await,
-            None => Ok(()),
+
+        match seen.forgotten.first() {
+            Some(gone) if self.is_leader() => tables.forget_server(*gone).await,
+            _ => Ok(()),
         }
     }
 

@@ -57,7 +57,8 @@ impl BudgetReservation {
     /// Converts the reservation to a permit for a response of this size, and releases the rest.
     #[must_use]
     pub fn shrink_to(self, bytes: u64) -> Option<BudgetPermit> {
-        let (mut all, kib) = (self.permit?, needed_kib(bytes).unwrap_or(BUDGET_KIB) as usize);
+        let mut all = self.permit?;
+        let kib = needed_kib(bytes).unwrap_or(BUDGET_KIB) as usize;
         let part = (kib > 0).then(|| all.split(kib))?;
         Some(BudgetPermit(Arc::new(part.unwrap_or(all))))
     }

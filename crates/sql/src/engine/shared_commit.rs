@@ -44,9 +44,11 @@ impl BatchWriter {
         mut requests: WriteRequests,
         forwarded: Option<BatchId>,
     ) -> Result<Option<WriteRequests>, EngineError> {
-        let (shared, begun) = (self.shared.clone(), clock::monotonic());
+        let shared = self.shared.clone();
+        let begun = clock::monotonic();
         let Some(following) = &shared.following else { return Ok(Some(requests)) };
         let was_applied = || forwarded.is_some_and(|id| following.forwarding.was_applied(id));
+
         let mut lost_races = 0;
         // The loop ends at the latest when all clients have timed out.
         let outcome = loop {
@@ -56,6 +58,7 @@ impl BatchWriter {
             if !requests.iter().any(|request| request.is_wanted()) {
                 return Ok(None);
             }
+
             let is_contended = remote.contended_at.is_some_and(|at| at.elapsed() < CONTENTION_TTL);
             let is_local = requests.iter().all(|request| request.is_local());
             if !is_local
@@ -68,6 +71,7 @@ impl BatchWriter {
                 remote.journal.release_lock();
                 return Ok(Some(requests));
             }
+
             let attempt = self.try_commit(&mut remote.journal, &mut requests, forwarded, lost_races == 0);
             remote.journal.release_lock();
             match attempt {
@@ -80,17 +84,21 @@ impl BatchWriter {
             }
         };
         remote.journal.release_lock();
+
         let (committed, entry) = match outcome {
             Ok(done) => done,
             Err(refusal) => return answer_all(requests, Err(refusal)).map(|()| None),
         };
+
         let is_written = self.publish(*committed, begun);
         if let Some(entry) = entry {
-            let (previous, position) = (remote.journal.position(), entry.position);
+            let previous = remote.journal.position();
+            let position = entry.position;
             remote.journal.advance_to_own(position);
             self.announce_applied(previous, vec![entry]);
             following.written.send_replace(position.seq);
         }
+
         answer_all(requests, Ok(()))?;
         if is_written {
             self.update_size();
@@ -129,6 +137,7 @@ impl BatchWriter {
         for request in requests.iter_mut() {
             request.evaluate(&mut batch);
         }
+
         match forwarded {
             Some(id) => batch.annotate(CANCELLED_KEY, &id.encode()),
             None if takes_more => self.queue.fill(&mut batch, requests),
@@ -137,6 +146,7 @@ impl BatchWriter {
         if !batch.can_commit() {
             return batch.commit().map(|committed| CommitAttempt::Committed(committed.into(), None));
         }
+
         let is_local = requests.iter().all(|request| request.is_local());
         match commit_to_journal(&shared, journal, &mut batch, is_local) {
             Ok(JournalOutcome::Durable(entry)) => {
@@ -172,10 +182,12 @@ impl BatchWriter {
         remote: &mut ReplicaWriterState,
         entries: Vec<JournalEntry>,
     ) -> Result<(), EngineError> {
-        let (shared, first) = (self.shared.clone(), remote.journal.position());
+        let shared = self.shared.clone();
+        let first = remote.journal.position();
         if entries.is_empty() {
             return Ok(());
         }
+
         let mut batch = WriteBatch::new(&shared, &self.connection, shared.revision(), self.next_row);
         let mut last = first;
         for entry in &entries {
@@ -185,6 +197,7 @@ impl BatchWriter {
             }
             last = entry.position;
         }
+
         let begun = clock::monotonic();
         let committed = batch.commit()?;
         remote.journal.advance(last);

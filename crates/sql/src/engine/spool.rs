@@ -68,7 +68,8 @@ pub struct SpoolReader {
 /// Creates a spool whose file, if it needs one, is in `dir`. The writer stops waiting for the client once `must_hurry`
 /// returns true.
 pub(super) fn spool(dir: PathBuf, must_hurry: Box<dyn Fn() -> bool + Send>) -> (SpoolWriter, SpoolReader) {
-    let ((sent, received), (freed, free_places)) = (mpsc::channel(), mpsc::channel());
+    let (sent, received) = mpsc::channel();
+    let (freed, free_places) = mpsc::channel();
     for _ in 0..MAX_QUEUED_CHUNKS {
         let _ = freed.send(());
     }
@@ -127,7 +128,8 @@ impl SpoolWriter {
                 self.file.insert(Arc::new(durable::create_anonymous(&self.dir).map_err(|error| error.source)?)).clone()
             }
         };
-        let (offset, length) = (self.file_length, self.buffer.len());
+        let offset = self.file_length;
+        let length = self.buffer.len();
         durable::write_at(&file, &self.dir, &self.buffer, offset).map_err(|error| error.source)?;
         self.file_length += length as u64;
         self.buffer.clear();

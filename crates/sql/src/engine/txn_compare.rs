@@ -24,12 +24,14 @@ pub(super) fn holds(
         is_deletion: false,
         value_check: 0,
     };
+
     let target = CompareTarget::try_from(compare.target).ok();
     if found.is_empty() {
         // A comparison of values always fails for a missing key, because the API cannot express "no value".
         return Ok(target != Some(CompareTarget::Value)
             && holds_for_version(compare, target, &MISSING, &mut |_| Ok(Bytes::new()))?);
     }
+
     for (_, version) in found {
         if !holds_for_version(compare, target, version, value)? {
             return Ok(false);
@@ -64,6 +66,7 @@ fn holds_for_version(
         }
         None => std::cmp::Ordering::Equal,
     };
+
     Ok(match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => order.is_eq(),
         Ok(CompareResult::NotEqual) => order.is_ne(),

@@ -91,14 +91,17 @@ impl<'r> BranchWrites<'r> {
 fn check_intervals(branch: &[RequestOp]) -> ValidationResult<BranchWrites<'_>> {
     let mut touched = BranchWrites::default();
     let requests = || branch.iter().filter_map(|operation| operation.request.as_ref());
+
     for request in requests() {
         if let Request::RequestDeleteRange(one) = request {
             touched.deleted.push((&one.key, &one.range_end));
         }
     }
+
     for request in requests() {
         let Request::RequestTxn(one) = request else { continue };
-        let (then, otherwise) = (check_intervals(&one.success)?, check_intervals(&one.failure)?);
+        let then = check_intervals(&one.success)?;
+        let otherwise = check_intervals(&one.failure)?;
         for key in &then.puts {
             touched.put(key)?;
         }
@@ -112,11 +115,13 @@ fn check_intervals(branch: &[RequestOp]) -> ValidationResult<BranchWrites<'_>> {
         touched.deleted.extend(then.deleted);
         touched.deleted.extend(otherwise.deleted);
     }
+
     for request in requests() {
         if let Request::RequestPut(one) = request {
             touched.put(&one.key)?;
         }
     }
+
     Ok(touched)
 }
 

@@ -56,7 +56,7 @@ impl WatchSpec {
     fn response_bytes(&self, change: &ChangeSet) -> usize {
         const EVENT_OVERHEAD: usize = 100;
         let bytes = |event: &super::change::ChangeEvent| {
-            let previous = event.previous.filter(|_| self.previous);
+            let previous = if self.previous { event.previous } else { None };
             let previous = previous.map_or(0, |previous| event.key.len() + previous.size as usize);
             EVENT_OVERHEAD + event.key.len() + event.value.len() + previous
         };
@@ -295,7 +295,8 @@ impl StreamState {
     /// Queues a new change for a watch whose range it touches. If the queue is full, the watch becomes unsynced
     /// instead.
     fn offer(&mut self, id: i64, change: &SharedChangeSet, is_backlog: bool) {
-        let (is_full, is_behind) = (self.is_full(), self.behind.contains(&id));
+        let is_full = self.is_full();
+        let is_behind = self.behind.contains(&id);
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         if is_behind || watcher.is_over || change.revision < watcher.next {
             return;
@@ -350,6 +351,7 @@ impl WatchStream {
         let state = &mut *state;
         let revision = state.revision;
         let Some(stream) = state.streams.get_mut(&self.number) else { return };
+
         let refused = |reason| WatchMessage::NotCreated { revision, reason };
         if wanted.start < 0 {
             return stream.push(refused("etcdserver: mvcc: required revision has been compacted"));
@@ -363,8 +365,10 @@ impl WatchStream {
         if state.watch_count >= MAX_WATCHES || state.watch_key_bytes + wanted.key_bytes() > MAX_WATCH_KEY_BYTES {
             return stream.push(refused("etcdserver: too many requests"));
         }
+
         state.watch_count += 1;
         state.watch_key_bytes += wanted.key_bytes();
+
         let id = if id == 0 {
             while stream.watchers.contains_key(&stream.next_id) {
                 stream.next_id += 1;
@@ -374,6 +378,7 @@ impl WatchStream {
         } else {
             id
         };
+
         let wanted = Arc::new(wanted);
         if wanted.start != 0 && wanted.start <= revision {
             stream.behind.insert(id);
@@ -381,6 +386,7 @@ impl WatchStream {
         let next = if wanted.start == 0 { revision + 1 } else { wanted.start };
         stream.watchers.insert(id, Watcher { wanted: wanted.clone(), next, is_over: false, is_idle: true });
         stream.push(WatchMessage::Created { id, revision });
+
         if wanted.range.end == RangeEnd::Single {
             state.single.entry(wanted.range.start.clone()).or_default().insert((self.number, id));
         } else {
@@ -475,11 +481,14 @@ impl WatchStream {
         let later = stream.behind.range((Bound::Excluded(stream.turn), Bound::Unbounded)).next();
         let id = *later.or_else(|| stream.behind.first())?;
         stream.turn = id;
+
         let watcher = stream.watchers.get(&id)?;
-        let (wanted, next) = (watcher.wanted.clone(), watcher.next);
+        let wanted = watcher.wanted.clone();
+        let next = watcher.next;
         let recent: Option<Vec<SharedChangeSet>> =
             state.recent_from(next).map(|recent| recent.take(MAX_QUEUED_CHANGES).cloned().collect());
         let Some(recent) = recent else { return Some(UnsyncedWatcher { id, wanted, next }) };
+
         let revision = state.revision;
         let stream = state.streams.get_mut(&self.number)?;
         for change in recent {
@@ -495,6 +504,7 @@ impl WatchStream {
                 stream.push(WatchMessage::Change { id, wanted: wanted.clone(), change, is_backlog: true });
             }
         }
+
         if stream.watchers.get(&id).is_none_or(|watcher| watcher.next > revision) {
             stream.behind.remove(&id);
         }

@@ -52,6 +52,7 @@ pub(super) fn start(shared: Arc<EngineState>, journal: Option<JournalCursor>) ->
             .pragma_update(None, "synchronous", "NORMAL")
             .map_err(|source| shared.store.sqlite_error("open", source))?;
     }
+
     let pages = shared.log_pages.clone();
     let count = move |_: &mut Wal, count| {
         pages.store(u64::try_from(count).unwrap_or_default(), Ordering::Relaxed);
@@ -61,14 +62,19 @@ pub(super) fn start(shared: Arc<EngineState>, journal: Option<JournalCursor>) ->
         .wal_hook(Some(count))
         .and_then(|()| store::first_row_from(&connection, i64::MAX))
         .map_err(|source| shared.store.sqlite_error("read", source))?;
+
     let (jobs, queue) = mpsc::channel(MAX_QUEUED_JOBS);
     let (long_log, is_log_long) = std::sync::mpsc::sync_channel(1);
     let spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
         let spawned = std::thread::Builder::new().name(name.into()).spawn(run);
         spawned.map_err(|source| shared.store.spawn_error(source))
     };
-    let (copier, of_copier, weak) = (shared.store.connect()?, shared.clone(), jobs.downgrade());
+
+    let copier = shared.store.connect()?;
+    let of_copier = shared.clone();
+    let weak = jobs.downgrade();
     let copying = spawn("checkpoint", Box::new(move || checkpoint::run(&of_copier, &copier, &weak, &is_log_long)))?;
+
     let sender = random_bytes::<8>().map(u64::from_le_bytes).map_err(|source| shared.store.spawn_error(source))?;
     let mut remote = journal.map(|journal| ReplicaWriterState {
         journal,
@@ -81,6 +87,7 @@ pub(super) fn start(shared: Arc<EngineState>, journal: Option<JournalCursor>) ->
     let queue = JobQueue { jobs: queue, next: None, announced: 0 };
     let mut writer =
         BatchWriter { shared: shared.clone(), connection, next_row, is_heartbeat_due: false, long_log, copying, queue };
+
     if let Some(remote) = &mut remote {
         writer.catch_up(remote)?;
     }
@@ -218,12 +225,14 @@ impl BatchWriter {
                     };
                 }
             }
+
             let announced = std::mem::take(&mut self.queue.announced);
             if let Some(remote) =
                 remote.as_mut().filter(|remote| done.is_ok() && remote.journal.position().seq < announced)
             {
                 done = self.catch_up(remote).map(drop);
             }
+
             if let Err(failure) = done
                 && !is_transient(&failure)
             {
@@ -244,7 +253,8 @@ impl BatchWriter {
 
     /// Runs a batch that starts with `first`, without a shared database.
     fn commit_locally(&mut self, mut first: Box<dyn WriteRequest>) -> Result<(), EngineError> {
-        let (shared, begun) = (self.shared.clone(), clock::monotonic());
+        let shared = self.shared.clone();
+        let begun = clock::monotonic();
         let mut batch = WriteBatch::new(&shared, &self.connection, shared.revision(), self.next_row);
         first.evaluate(&mut batch);
         let mut requests = vec![first];
@@ -276,10 +286,12 @@ impl BatchWriter {
                 let _ = self.long_log.try_send(());
             }
         }
+
         self.next_row = committed.next_row;
         self.shared.silent_changes.store(committed.silent_changes, Ordering::Relaxed);
         // Permissions go first, so that a reader who sees a revision also sees every revocation that preceded it.
         *self.shared.auth.write() = committed.auth;
+
         let show_to_readers = || {
             // Hold the lock until the revision is stored, so that a lease and its keys disappear together.
             let mut leases = self.shared.leases();
@@ -287,6 +299,7 @@ impl BatchWriter {
             self.shared.revision.store(committed.revision, Ordering::Release);
         };
         self.shared.hub.publish(committed.changes, show_to_readers);
+
         for news in &committed.news {
             match *news {
                 AppliedEffect::Alarm(member, kind, is_raised) => self.shared.alarms.set(member, kind, is_raised),
@@ -298,6 +311,7 @@ impl BatchWriter {
                 }
             }
         }
+
         committed.is_written
     }
 

@@ -103,6 +103,7 @@ impl<'a> RowConverter<'a> {
         for bucket in ETCD_BUCKETS.into_iter().take_while(|bucket| *bucket != "key") {
             writer.end_bucket(bucket).on("write", path)?;
         }
+
         Ok(Self {
             writer,
             path,
@@ -131,12 +132,14 @@ impl<'a> RowConverter<'a> {
             }
             (self.progress)(self.rows, self.expected_rows);
         }
+
         let invalid = |why| KineError::InvalidRow { place: self.place.to_owned(), id: row.id, why };
         if row.id <= self.last_id || row.id >= MAX_REVISION {
             return Err(invalid("its ID is not a valid revision"));
         }
         self.rows += 1;
         self.last_id = row.id;
+
         // The rows with which kine fills gaps between IDs are also marked as deleted.
         if row.is_deleted || COMPACTION_KEYS.contains(&row.name) {
             return Ok(());
@@ -144,11 +147,13 @@ impl<'a> RowConverter<'a> {
         if row.name.is_empty() {
             return Err(invalid("its key is empty"));
         }
+
         let is_first_version = row.is_created || row.create_revision == 0;
         let create_revision = if is_first_version { row.id } else { row.create_revision };
         if !(1..=row.id).contains(&create_revision) {
             return Err(invalid("its create_revision is not between 1 and its ID"));
         }
+
         let change = KeyChange {
             record: KeyRecord { revision: Revision { main: row.id, sub: 0 }, is_tombstone: false, key: row.name },
             create_revision,
@@ -203,6 +208,7 @@ fn write_remaining_buckets(
         }
         writer.end_bucket(bucket)?;
     }
+
     writer.finish().map(drop)
 }
 

@@ -235,6 +235,7 @@ impl DatabaseServer {
                 Err(QueryError::Import(error)) => return Err(error),
             }
         };
+
         let place = self.place.clone();
         Err(match source {
             DatabaseError::Unprepared(_) => KineError::NotKine { place, why: "it has no table named `kine`" },

@@ -87,7 +87,9 @@ impl KineSource {
         } else {
             path.to_path_buf()
         };
-        if let Some(etcd) = embedded_etcd_next_to(&file).filter(|_| !file.exists()) {
+        if let Some(etcd) = embedded_etcd_next_to(&file)
+            && !file.exists()
+        {
             return Err(KineError::OnlyEmbeddedEtcd(etcd.display().to_string()));
         }
         file.canonicalize().map(Self::File).map_err(|source| read_error(&file, source))

@@ -81,10 +81,12 @@ impl SqliteFile {
     /// Describes a process that has a lock on the file. In WAL mode, every open connection holds a shared lock, even
     /// while it is idle. Querying the lock does not take it.
     pub(super) fn holder(&self) -> Option<String> {
-        let [write_lock, unlocked] = [libc::F_WRLCK, libc::F_UNLCK].map(libc::c_short::try_from);
-        let mut whole_file = libc::flock { l_type: write_lock.ok()?, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+        let write_lock = libc::c_short::try_from(libc::F_WRLCK).ok()?;
+        let unlocked = libc::c_short::try_from(libc::F_UNLCK).ok()?;
+
+        let mut whole_file = libc::flock { l_type: write_lock, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
         fcntl(&self.file, FcntlArg::F_GETLK(&mut whole_file)).ok()?;
-        (whole_file.l_type != unlocked.ok()?).then(|| match whole_file.l_pid {
+        (whole_file.l_type != unlocked).then(|| match whole_file.l_pid {
             pid @ 1.. => host::describe_process(pid),
             // The process is in another container or on another machine.
             _ => "another process".to_owned(),
@@ -123,22 +125,27 @@ impl SqliteFile {
         if stamps[1..].iter().all(Option::is_none) {
             return self.read_rows(&open_immutable(&self.file).map_err(|error| self.sqlite_error(error))?, converter);
         }
+
         let needed = stamps.iter().flatten().map(|stamp| stamp.size).sum();
         let remedy = "free up space in that directory. For a dry run, you can also set TMPDIR to another directory";
         OutOfSpace::check("a temporary copy of the source", needed, host::free_bytes(scratch), scratch, remedy)?;
+
         let dir = durable::create_pending_dir(&scratch.join("source"))?;
         let copy = dir.path().join("state.db");
         for (suffix, _) in SUFFIXES.into_iter().zip(&stamps).filter(|(_, stamp)| stamp.is_some()) {
             let from = host::open_file(&with_suffix(&self.path, suffix));
-            let (from, to) = (from.map_err(|error| self.read_error(suffix, error))?, with_suffix(&copy, suffix));
+            let from = from.map_err(|error| self.read_error(suffix, error))?;
+            let to = with_suffix(&copy, suffix);
             let target = durable::create(&to, durable::PRIVATE_FILE_MODE)?;
             durable::copy(&from, &target, &mut |_| {}).on("copy the source to", &to)?;
         }
+
         let connection = open_copy(&copy).map_err(|error| self.sqlite_error(error))?;
         let damage = self.read_rows(&connection, converter)?;
         if stamps[1].is_none() {
             return Ok(damage);
         }
+
         let used = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| row.get::<_, i64>(1));
         let used = u64::try_from(used.map_err(|error| self.sqlite_error(error))?).unwrap_or(0);
         let log = host::open_file(&with_suffix(&self.path, "-wal"));

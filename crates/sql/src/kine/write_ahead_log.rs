@@ -18,11 +18,13 @@ pub(super) fn has_unused_part(log: &File, used: u64) -> io::Result<bool> {
     if size < HEADER_BYTES {
         return Ok(true);
     }
+
     log.read_exact_at(&mut header, 0)?;
     let page_bytes = u32::from_be_bytes([header[8], header[9], header[10], header[11]]);
     if !header.starts_with(&MAGIC) || page_bytes < 512 {
         return Ok(true);
     }
+
     let frame_bytes = FRAME_HEADER_BYTES + u64::from(page_bytes);
     let mut offset = HEADER_BYTES + used * frame_bytes;
     while offset + FRAME_HEADER_BYTES <= size {
@@ -36,5 +38,6 @@ pub(super) fn has_unused_part(log: &File, used: u64) -> io::Result<bool> {
         }
         offset += frame_bytes;
     }
+
     Ok(false)
 }

@@ -58,7 +58,8 @@ impl AbandonedSessions {
         }
         // One connection must stay available to terminate the sessions.
         let held = sessions.iter().filter(|session| session.permit.is_some()).count();
-        let permit = Some(permit).filter(|_| held + 1 < self.connection_limit);
+        let keeps_permit = held + 1 < self.connection_limit;
+        let permit = keeps_permit.then_some(permit);
         sessions.push(AbandonedSession { tag: connection.tag, host: connection.host, permit });
     }
 
@@ -102,9 +103,11 @@ async fn end_session(open: &mut DbConnection, tag: &str, is_pooled: bool) -> sql
                  WHEN state = 'idle' AND {is_pooled} THEN false ELSE pg_terminate_backend(pid) END IS NULL \
                  FROM pg_stat_activity WHERE query LIKE '{tag}%'"
             );
+
             let mut worst = SessionState::Gone;
             for row in (&mut **connection).fetch_all(raw(query)).await? {
-                let (is_idle, waits_for_standby): (Option<bool>, bool) = (row.try_get(0)?, row.try_get(1)?);
+                let is_idle: Option<bool> = row.try_get(0)?;
+                let waits_for_standby: bool = row.try_get(1)?;
                 if waits_for_standby {
                     worst = SessionState::WaitingForStandby;
                 } else if is_idle != Some(true) {
@@ -122,6 +125,7 @@ async fn end_session(open: &mut DbConnection, tag: &str, is_pooled: bool) -> sql
             if session.state.to_lowercase().contains("semi-sync") {
                 return Ok(SessionState::WaitingForStandby);
             }
+
             (&mut **connection).execute(raw(format!("KILL {}", session.id))).await?;
             Ok(SessionState::Running)
         }

@@ -204,7 +204,8 @@ impl JournalClient {
         if pool.abandoned.is_empty() || (is_read && connection.idle_since.is_some()) {
             return Ok(borrowed);
         }
-        let (host, place) = (connection.host, pool.host_address(connection.host));
+        let host = connection.host;
+        let place = pool.host_address(connection.host);
         let ending = pool.abandoned.terminate(connection, pool.is_pooled.load(Ordering::Relaxed));
         let ended = tokio::time::timeout(STATEMENT_TIMEOUT, ending).await;
         let ended = ended.map_err(|_| DatabaseError::Silent(place.clone()))?;
@@ -242,6 +243,7 @@ impl JournalClient {
             }
             return reply;
         }
+
         let mut may_repeat = true;
         loop {
             let mut borrowed = self.borrow(statement.purpose).await?;
@@ -253,6 +255,7 @@ impl JournalClient {
                 }
                 Err(error) => error,
             };
+
             borrowed.recover(&error).await;
             let is_worth_repeating = match error {
                 DatabaseError::Pooled(_) => true,
@@ -328,6 +331,7 @@ async fn execute(
             if statement.purpose == StatementKind::Control {
                 return $open.execute(sqlx::raw_sql(text)).await.map(|_| StatementResult::default());
             }
+
             let mut query = sqlx::query(text).persistent(!is_pooled);
             for value in statement.values {
                 query = match *value {
@@ -335,6 +339,7 @@ async fn execute(
                     SqlValue::Bytes(bytes) => query.bind(bytes),
                 };
             }
+
             if statement.purpose == StatementKind::Write {
                 return match $open.execute(query).await {
                     Ok(done) => Ok(StatementResult { has_matched: done.rows_affected() > 0, rows: Vec::new() }),
@@ -342,10 +347,13 @@ async fn execute(
                     Err(error) => Err(error),
                 };
             }
-            let (found, mut rows) = ($open.fetch_all(query).await?, Vec::new());
+
+            let found = $open.fetch_all(query).await?;
+            let mut rows = Vec::new();
             if statement.purpose == StatementKind::Exists {
                 return Ok(StatementResult { has_matched: !found.is_empty(), rows });
             }
+
             for found in found {
                 let mut row = ResultRow::default();
                 for column in found.columns() {
@@ -360,6 +368,7 @@ async fn execute(
             Ok(StatementResult { has_matched: !rows.is_empty(), rows })
         }};
     }
+
     match &mut connection.open {
         DbConnection::Postgres(open) => on!((&mut **open), number_placeholders(statement.text)),
         DbConnection::Mysql(open) => on!((&mut **open), statement.text),

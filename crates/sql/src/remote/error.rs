@@ -208,12 +208,14 @@ pub(crate) fn classify_error(place: &str, source: &sqlx::Error) -> DatabaseError
     let Some(code) = source.as_database_error().map(|error| error.code().unwrap_or_default().into_owned()) else {
         return DatabaseError::Unreachable { place, why };
     };
+
     // The SQLSTATE codes are from appendix A of PostgreSQL's manual. MySQL identifies most errors by its own numbers.
     let number = source
         .as_database_error()
         .and_then(|error| error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>())
         .map(sqlx::mysql::MySqlDatabaseError::number);
     let constraint = source.as_database_error().and_then(|error| error.constraint());
+
     match (code.as_str(), number) {
         // disk_full; ER_DISK_FULL, ER_RECORD_FILE_FULL.
         ("53100", _) | (_, Some(1021 | 1114)) => DatabaseError::Full(place),

@@ -97,16 +97,20 @@ pub async fn upload(
     state: File,
     mut manifest: ImageManifest,
 ) -> Result<UploadedImage, ImageError> {
-    let (seq, owner) = (manifest.position.seq, new_mark(tables)?.to_be_bytes());
+    let seq = manifest.position.seq;
+    let owner = new_mark(tables)?.to_be_bytes();
     retried!(tables.add_image_part(seq, part::OWNER, &owner))?;
     if retried!(tables.image_part(seq, part::OWNER))?.is_none_or(|found| found != owner) {
         return Err(DatabaseError::Conflict(tables.place()).into());
     }
+
     let part_bytes = tables.connect().await?.min(MAX_PART_BYTES);
     let mut packed = zstd::stream::read::Encoder::new(state, 1)?;
     // Earlier versions do not read the manifest, but zstd checks this for them.
     packed.include_checksum(true)?;
-    let (mut hash, mut parts) = (Context::new(&SHA256), 0);
+
+    let mut hash = Context::new(&SHA256);
+    let mut parts = 0;
     loop {
         let read_part = move || {
             let mut data = Vec::with_capacity(part_bytes);
@@ -117,9 +121,11 @@ pub async fn upload(
             manifest.sha256 = hex::encode(hash.finish());
             return Ok(UploadedImage { manifest, parts });
         }
+
         packed = rest;
         hash.update(&data);
         manifest.packed_bytes += data.len() as u64;
+
         // If the part exists, it was stored either by an earlier attempt of this upload, or by a server of an earlier
         // version.
         if !retried!(tables.add_image_part(seq, parts, &data))?
@@ -134,7 +140,8 @@ pub async fn upload(
 impl UploadedImage {
     /// Stores the manifest and marks the image as complete.
     pub(crate) async fn complete(&self, tables: &mut dyn DatabaseTables, cluster: u64) -> DatabaseResult<()> {
-        let (position, text) = (self.manifest.position, serde_json::to_vec(&self.manifest).unwrap_or_default());
+        let position = self.manifest.position;
+        let text = serde_json::to_vec(&self.manifest).unwrap_or_default();
         tables.add_image_part(position.seq, part::MANIFEST, &text).await?;
         let is_complete = tables.complete_image(position, self.parts, cluster).await?;
         if is_complete { Ok(()) } else { Err(DatabaseError::Conflict(tables.place())) }
@@ -143,7 +150,8 @@ impl UploadedImage {
     /// Makes this image the whole content of the database, and commits. The journal must be locked. The other
     /// servers then find their last entry gone, and fetch a new copy.
     pub async fn replace_everything(&self, tables: &mut dyn DatabaseTables, cluster: u64) -> DatabaseResult<()> {
-        let (position, empty) = (self.manifest.position, EntryBuilder::default().finish(0));
+        let position = self.manifest.position;
+        let empty = EntryBuilder::default().finish(0);
         // Galera's locks do not reach other nodes. Taking the next sequence number makes an append on another node
         // conflict with this transaction.
         let newest = tables.newest().await?;
@@ -221,7 +229,9 @@ async fn unpack(
     let Some(mark) = tables.mark_of(image.seq).await? else { return Ok(None) };
     let position = JournalPosition { seq: image.seq, mark };
     let manifest = manifest(tables, image.seq).await?;
-    let (mut unpacked, mut hash) = (zstd::stream::write::Decoder::new(target)?, Context::new(&SHA256));
+
+    let mut unpacked = zstd::stream::write::Decoder::new(target)?;
+    let mut hash = Context::new(&SHA256);
     for part in 0..image.parts {
         let Some(data) = retried!(tables.image_part(image.seq, part))? else { return Ok(None) };
         hash.update(&data);
@@ -232,6 +242,7 @@ async fn unpack(
             Ok(()) => {}
         }
     }
+
     Ok(match manifest {
         Some(manifest) => {
             (manifest.position == position && manifest.sha256 == hex::encode(hash.finish())).then_some(manifest)
@@ -275,7 +286,8 @@ pub(crate) async fn journal_bytes(
     until: i64,
     enough: u64,
 ) -> DatabaseResult<u64> {
-    let (mut walk, mut bytes) = (JournalWalk::new(after, until), 0);
+    let mut walk = JournalWalk::new(after, until);
+    let mut bytes = 0;
     while bytes < enough
         && let Some(span) = walk.next(tables).await?
     {
@@ -289,7 +301,8 @@ pub(crate) async fn journal_bytes(
 /// The oldest entries are deleted first. An entry must never outlive its successor, or a server could append after it a
 /// second time.
 pub async fn trim_journal(tables: &mut dyn DatabaseTables, until: i64, kept: i64) -> DatabaseResult<()> {
-    let (mut walk, mut after) = (JournalWalk::new(0, until), 0);
+    let mut walk = JournalWalk::new(0, until);
+    let mut after = 0;
     while let Some(span) = walk.next(tables).await? {
         if !tables.delete_entries(after, span.last, kept).await? {
             return Err(DatabaseError::Conflict(tables.place()));

@@ -76,7 +76,8 @@ impl JournalCursor {
 
     /// Records that the local copy has stored the entry that this server just appended.
     pub fn advance_to_own(&mut self, position: JournalPosition) {
-        (self.position, self.mark) = (position, Some(position.mark));
+        self.position = position;
+        self.mark = Some(position.mark);
     }
 
     /// Locks the journal, so that other servers cannot append until the next call of [`Self::append`] or
@@ -104,11 +105,15 @@ impl JournalCursor {
     /// If the database rejects the entry or the outcome stays unknown. If the entry arrives after all, this server
     /// applies it like any other server's entry.
     pub fn append(&mut self, data: &[u8]) -> DatabaseResult<AppendOutcome> {
-        let (runtime, after) = (self.runtime.clone(), self.position);
+        let runtime = self.runtime.clone();
+        let after = self.position;
         runtime.block_on(self.tables.connect())?;
         let mark = self.mark.take().map_or_else(|| new_mark(&*self.tables), Ok)?;
         let position = JournalPosition { seq: after.seq + 1, mark };
-        let (begun, mut is_uncertain, mut pause) = (clock::monotonic(), false, Duration::ZERO);
+
+        let begun = clock::monotonic();
+        let mut is_uncertain = false;
+        let mut pause = Duration::ZERO;
         loop {
             let tried = runtime.block_on(self.try_append(position, data, is_uncertain));
             let error = match tried {
@@ -120,6 +125,7 @@ impl JournalCursor {
                 Ok(false) => return Ok(AppendOutcome::Overtaken),
                 Err(error) => error,
             };
+
             is_uncertain |= !error.had_no_effect();
             let is_worth_waiting = is_uncertain || matches!(error, DatabaseError::Locked(_) | DatabaseError::Pooled(_));
             if !is_worth_waiting || begun.elapsed() > APPEND_TIMEOUT {

@@ -131,6 +131,7 @@ impl Lineage {
         if copy.cluster != cluster && !self.descends_from(copy.cluster) && !copy.lineage.descends_from(cluster) {
             return CopyVerdict::Unrelated;
         }
+
         match self.contains(copy.position) {
             // Data without a position did not come from the journal.
             _ if copy.position.seq == 0 && copy.version.revision > 1 => CopyVerdict::Ahead(0),
@@ -144,6 +145,7 @@ impl Lineage {
                     let is_same = fork.is_some_and(|fork| fork.version == copy.version);
                     return if is_same { CopyVerdict::Contained } else { CopyVerdict::Ahead(0) };
                 };
+
                 match writes_since(fork.version).reported() {
                     Some(writes) => CopyVerdict::Ahead(writes),
                     // The lost entries only renewed or granted leases.

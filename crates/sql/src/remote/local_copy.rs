@@ -143,9 +143,11 @@ pub async fn check_single_primary(database: &dyn SharedDatabase) -> DatabaseResu
 /// [`DatabaseError::WentBack`] if an operator must choose between the copy and the database. The copy is unchanged.
 pub fn ensure<'a>(database: &'a Arc<dyn SharedDatabase>, spec: CopySpec<'a>) -> BoxFuture<'a, Result<bool, CopyError>> {
     Box::pin(async move {
-        let (member, tables) = (spec.member, &mut *database.clone().tables());
+        let member = spec.member;
+        let tables = &mut *database.clone().tables();
         check_single_primary(&**database).await?;
         tables.prepare().await?;
+
         let cluster = cluster_id(tables).await?;
         let verdict = match (member.join(SQLITE_FILE).exists().then(|| read_history(member)), cluster) {
             (None, None) => return Ok(false),
@@ -167,6 +169,7 @@ pub fn ensure<'a>(database: &'a Arc<dyn SharedDatabase>, spec: CopySpec<'a>) -> 
                 }
             },
         };
+
         mark_as_copy(member, database.datastore())?;
         if verdict == CopyVerdict::Contained {
             set_aside::discard(member)?;
@@ -174,6 +177,7 @@ pub fn ensure<'a>(database: &'a Arc<dyn SharedDatabase>, spec: CopySpec<'a>) -> 
             set_aside::move_aside(member, database.datastore(), verdict)?;
             log(LogLevel::Warn, "moved the local copy aside; fetching a new copy", &[]);
         }
+
         fetch(tables, cluster.unwrap_or_default(), spec).await?;
         Ok(true)
     })
@@ -200,6 +204,7 @@ async fn check_continuity(
             None => CopyVerdict::Unrelated,
         },
     };
+
     if verdict == CopyVerdict::Unrelated {
         return Err(confirm_loss(tables, known).await);
     }
@@ -218,7 +223,8 @@ pub fn judge(other: &Lineage, cluster: u64, member: &Path, copy: &CopyHistory) -
 /// Judges the copy that was moved to the directory `kept` against the new copy in `member`, which must be up to date,
 /// and records the verdict. `old` is the history of the moved copy, unless that is unreadable.
 pub fn judge_replaced(member: &Path, kept: &Path, old: Option<&CopyHistory>) -> Result<CopyVerdict, CopyError> {
-    let (new, moved) = (read_history(member)?, kept.join(DataDir::MEMBER_NAME));
+    let new = read_history(member)?;
+    let moved = kept.join(DataDir::MEMBER_NAME);
     let verdict = old.map_or(CopyVerdict::Damaged, |old| judge(&new.lineage, new.cluster, &moved, old));
     if verdict != CopyVerdict::Unrelated {
         set_aside::record_verdict(kept, verdict)?;
@@ -295,6 +301,7 @@ async fn fetch(tables: &mut dyn DatabaseTables, cluster: u64, spec: CopySpec<'_>
     let membership =
         InitialMembership::new(&[(spec.name.to_owned(), spec.peer_urls.to_vec())], &format!("{cluster:x}"))?;
     let identity = StoreIdentity { cluster_id: cluster, member_id: membership.ids().next().unwrap_or_default() };
+
     let finish = |connection: &rusqlite::Connection, manifest: &ImageManifest| {
         store_position(connection, manifest.position, &manifest.lineage)?;
         store::set_setting(connection, store::SILENT_CHANGES_SETTING, manifest.silent_changes)?;
@@ -305,9 +312,11 @@ async fn fetch(tables: &mut dyn DatabaseTables, cluster: u64, spec: CopySpec<'_>
         }
         store::set_pair(connection, "meta", b"confState", membership.conf_state_json().as_bytes())
     };
+
     let Some(image) = image else {
         return Ok(SqliteStore::create(member, identity, |connection| finish(connection, &ImageManifest::default()))?);
     };
+
     let unpacked = durable::create_anonymous(member)?;
     let manifest = image::download(tables, image, &unpacked).await?;
     match import(&unpacked, member, identity, |connection| finish(connection, &manifest)) {

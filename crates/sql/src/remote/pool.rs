@@ -161,7 +161,8 @@ impl ConnectionPool {
 
     /// Connects to the first host that accepts writes, starting with the host that last did.
     async fn connect_to_any(&self) -> DatabaseResult<DbSession> {
-        let (first, opened) = (self.preferred.load(Ordering::Relaxed), self.opened.load(Ordering::Relaxed));
+        let first = self.preferred.load(Ordering::Relaxed);
+        let opened = self.opened.load(Ordering::Relaxed);
         let mut failures = Vec::new();
         for host in (first..self.hosts.end).chain(self.hosts.start..first) {
             let mut attempt = ConnectAttempt { pool: self, host, has_failed: true };

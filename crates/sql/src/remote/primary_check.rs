@@ -37,6 +37,7 @@ impl JournalClient {
             let is_synchronous = self.run(SqlStatement::exists(MYSQL_IS_SYNCHRONOUS)).await?.has_matched;
             self.replication = Some((is_synchronous, clock::monotonic()));
         }
+
         let mut commits = is_suspect || self.replication.is_some_and(|(is_synchronous, _)| is_synchronous);
         let columns = if is_postgres { POSTGRES_COLUMNS } else { MYSQL_COLUMNS };
         loop {
@@ -50,6 +51,7 @@ impl JournalClient {
                 self.pool.clear();
                 return Err(DatabaseError::ReadOnly(self.pool.preferred_address()));
             }
+
             let is_synchronous = row.number(3) != 0;
             if is_postgres {
                 self.replication = Some((is_synchronous, clock::monotonic()));

@@ -26,7 +26,9 @@ pub(crate) async fn list_sessions(connection: &mut MySqlConnection) -> sqlx::Res
 pub(crate) async fn list_neighbours(connection: &mut MySqlConnection) -> sqlx::Result<Vec<MysqlSession>> {
     let mut sessions = list_sessions(connection).await?;
     let own = sqlx::raw_sql("SELECT CONNECTION_ID(), DATABASE()").fetch_one(connection).await?;
-    let (id, database): (u64, _) = (own.try_get_unchecked(0)?, text(&own, 1)?);
+    let id: u64 = own.try_get_unchecked(0)?;
+    let database = text(&own, 1)?;
+
     sessions.retain(|session| session.id != id && session.database == database);
     Ok(sessions)
 }

@@ -129,7 +129,9 @@ impl HeartbeatObserver {
 
     /// Processes the rows of `quorate_server` that were read at `now`.
     pub fn observe(&mut self, own: &LiveServer, rows: Vec<ServerRow>, now: Instant) -> LivenessReport {
-        let (mut live, mut forgotten) = (vec![own.clone()], Vec::new());
+        let mut live = vec![own.clone()];
+        let mut forgotten = Vec::new();
+
         let previous = self.impostor.take();
         self.impostor = rows.iter().find(|row| row.id == own.id).and_then(|row| {
             let facts = serde_json::from_slice::<ServerMetadata>(&row.facts).ok()?;
@@ -137,6 +139,7 @@ impl HeartbeatObserver {
             let impostor = SuspectedClone { facts, beat: row.beat, sightings: earlier.saturating_add(1) };
             Some(impostor).filter(|impostor| impostor.facts.forward_key != own.facts.forward_key)
         });
+
         self.beats.retain(|id, _| rows.iter().any(|row| row.id == *id));
         for ServerRow { id, beat, facts } in rows.into_iter().filter(|row| row.id != own.id) {
             let last = self.beats.entry(id).or_insert(LastBeat { beat, at: now, is_gone: false });
@@ -145,6 +148,7 @@ impl HeartbeatObserver {
             }
             let silence = now.duration_since(last.at);
             last.is_gone = silence >= LIVE_TTL;
+
             // The report changes with nearly every heartbeat, which would wake all subscribers of the list.
             let facts = ServerMetadata { renewals: None, ..serde_json::from_slice(&facts).unwrap_or_default() };
             let is_former = facts.cluster != own.facts.cluster && facts.cluster != 0;
@@ -154,6 +158,7 @@ impl HeartbeatObserver {
                 forgotten.push(id);
             }
         }
+
         live.sort_by_key(|server| server.id);
         LivenessReport { live, forgotten }
     }

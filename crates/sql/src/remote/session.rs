@@ -86,6 +86,7 @@ pub(super) async fn configure(open: &mut DbConnection, is_pooled: bool, place: &
     const MYSQL: &str = "SET SESSION sql_select_limit = 18446744073709551615; SHOW VARIABLES WHERE Variable_name IN ('version', 'max_allowed_packet', \
         'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'wsrep_on', 'group_replication_single_primary_mode', \
         'max_execution_time', 'max_statement_time')";
+
     let failed = |error| classify_error(place, &error);
     macro_rules! variables {
         ($connection:expr, $query:expr) => {{
@@ -96,6 +97,7 @@ pub(super) async fn configure(open: &mut DbConnection, is_pooled: bool, place: &
             pairs.collect::<Variables>()
         }};
     }
+
     let plan = match open {
         DbConnection::Postgres(connection) => {
             let plan = plan_postgres(&variables!(connection, POSTGRES), place)?;
@@ -113,6 +115,7 @@ pub(super) async fn configure(open: &mut DbConnection, is_pooled: bool, place: &
             plan
         }
     };
+
     Ok(SessionSetup { settings: plan.settings, warnings: plan.warnings })
 }
 
@@ -162,6 +165,7 @@ fn plan_mysql(variables: &Variables, place: &str) -> DatabaseResult<SessionPlan>
             remedy: "as the database's administrator, run: SET GLOBAL max_allowed_packet = 16777216".to_owned(),
         });
     }
+
     // REPEATABLE READ makes an append lock the entry that it follows. MySQL has no timeout for idle transactions,
     // so `wait_timeout` serves as one; the pool closes idle connections sooner than that.
     let mut statement = format!(
@@ -182,6 +186,7 @@ fn plan_mysql(variables: &Variables, place: &str) -> DatabaseResult<SessionPlan>
             statement.push_str(setting);
         }
     }
+
     let mut warnings = Vec::new();
     // MariaDB's 3 also syncs each commit.
     if let Some(unsafe_value @ ("0" | "2")) = value("innodb_flush_log_at_trx_commit") {
@@ -190,6 +195,7 @@ fn plan_mysql(variables: &Variables, place: &str) -> DatabaseResult<SessionPlan>
     if let Some(interval) = value("sync_binlog").filter(|interval| *interval != "1" && value("log_bin") == Some("ON")) {
         warnings.push(durability_warning("sync_binlog", interval, "1"));
     }
+
     let settings = SessionSettings { part_bytes: MAX_PART_BYTES.min(packet / 4 * 3), commits_asynchronously: false };
     Ok(SessionPlan { settings, statement, warnings })
 }

@@ -80,6 +80,7 @@ impl JournalClient {
         };
         let create = |table: &str, columns: &str| format!("CREATE TABLE IF NOT EXISTS {table} ({columns}){engine}");
         let parts = format!("data {blob} NOT NULL, PRIMARY KEY (seq, part)");
+
         let mut statements = vec![
             create(
                 "quorate_journal",
@@ -87,13 +88,16 @@ impl JournalClient {
             ),
             create("quorate_image", &format!("seq bigint NOT NULL, part bigint NOT NULL, {parts}")),
         ];
+
         if self.kind() == DatabaseKind::Postgres {
             // Turn off compression, because most values are small, and large values are usually compressed already.
             let uncompressed = |table| format!("ALTER TABLE {table} ALTER COLUMN data SET STORAGE EXTERNAL");
             statements.extend([uncompressed("quorate_journal"), uncompressed("quorate_image")]);
         }
+
         let servers = format!("id bigint NOT NULL PRIMARY KEY, beat bigint NOT NULL, facts {blob} NOT NULL");
         statements.push(create("quorate_server", &servers));
+
         for statement in statements {
             self.run(SqlStatement::write(&statement, &[])).await?;
         }
@@ -145,8 +149,10 @@ impl JournalClient {
             limit *= 4;
             rows = self.list_rows(seq, limit).await?;
         }
+
         let mut page = JournalPage { has_more: rows.len() == limit, ..JournalPage::default() };
-        let (mut bytes, mut entry) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut entry = Vec::new();
         self.page_rows = limit.saturating_mul(2);
         for (index, row) in rows.iter_mut().enumerate() {
             let position = JournalPosition { seq: row.number(0), mark: row.number(2) };
@@ -154,6 +160,7 @@ impl JournalClient {
                 page.anchor = Some(position.mark);
                 continue;
             }
+
             let is_full = bytes >= max_bytes && entry.is_empty();
             let Some(data) = (if is_full { None } else { self.fetch_row_data(row).await? }) else {
                 // MySQL reads a large value to find its length, so avoid listing many more of them than are used.
@@ -161,6 +168,7 @@ impl JournalClient {
                 page.has_more = true;
                 break;
             };
+
             bytes += row.number(3);
             if entry.is_empty() {
                 entry = data;
@@ -171,6 +179,7 @@ impl JournalClient {
                 page.entries.push(JournalEntry { position, data: std::mem::take(&mut entry).into() });
             }
         }
+
         Ok(page)
     }
 
@@ -224,9 +233,11 @@ impl DatabaseTables for JournalClient {
         let tables = |condition: &str| {
             format!("SELECT count(*) FROM information_schema.tables WHERE {own_schema} AND {condition}")
         };
+
         if self.count(&tables("table_name = 'kine'")).await? > 0 {
             return Err(DatabaseError::OfKine(self.place()));
         }
+
         let ours = "table_name IN ('quorate_journal', 'quorate_image', 'quorate_server')";
         let mut attempts = 0;
         while self.count(&tables(ours)).await? < 3 {
@@ -240,6 +251,7 @@ impl DatabaseTables for JournalClient {
                 Ok(()) => break,
             }
         }
+
         if self.kind() == DatabaseKind::Mysql
             && self.count(&tables(&format!("{ours} AND engine <> 'InnoDB'"))).await? > 0
         {
@@ -250,6 +262,7 @@ impl DatabaseTables for JournalClient {
                     .to_owned(),
             });
         }
+
         Ok(())
     }
 
@@ -403,7 +416,8 @@ impl DatabaseTables for JournalClient {
              WHERE found = ? AND EXISTS (SELECT 1 FROM quorate_journal WHERE seq = ? AND part = 0 AND mark = ?){}",
             self.ignore_duplicates_clause()
         );
-        let (seq, data) = (Number(position.seq), [parts.to_be_bytes(), cluster.to_be_bytes()].concat());
+        let seq = Number(position.seq);
+        let data = [parts.to_be_bytes(), cluster.to_be_bytes()].concat();
         let values =
             [seq, Number(part::COMPLETE), Bytes(&data), seq, Number(parts + OTHER_ROWS), seq, Number(position.mark)];
         self.run_write(SqlStatement::write(&text, &values).bulk()).await

@@ -36,7 +36,8 @@ impl DataChecksum {
     /// since.
     pub fn stored(connection: &Connection) -> rusqlite::Result<Option<Self>> {
         let is_current = rows::setting(connection, SUM_SEQ_SETTING)? == rows::setting(connection, SEQ_SETTING)?;
-        Ok(rows::setting(connection, SUM_SETTING)?.filter(|_| is_current).map(Self))
+        let sum = rows::setting(connection, SUM_SETTING)?;
+        Ok(if is_current { sum.map(Self) } else { None })
     }
 
     /// Stores the checksum. The position of the copy must have been stored first.

@@ -67,7 +67,8 @@ impl SqliteStore {
         if let Some(mismatch) = finding.mismatch {
             return Err(StoreError::Log { member: member.to_path_buf(), mismatch });
         }
-        let (is_rewriting, session) = (AtomicBool::new(false), Mutex::new(None));
+        let is_rewriting = AtomicBool::new(false);
+        let session = Mutex::new(None);
         let store = Self { path, identity, is_rewriting, keeps_log: finding.needs_log, session, lock };
         let connection = store.connect()?;
         let number = |pragma| connection.pragma_query_value::<i32, _>(None, pragma, |row| row.get(0));
@@ -127,18 +128,22 @@ impl SqliteStore {
         fill: impl FnOnce(&Connection) -> rusqlite::Result<()>,
     ) -> Result<(), StoreError> {
         let lock = lock(member)?;
-        let (path, new) = (member.join(SQLITE_FILE), member.join(NEW_FILE));
+        let path = member.join(SQLITE_FILE);
+        let new = member.join(NEW_FILE);
         if path.exists() {
             return Err(StoreError::InUse(path));
         }
+
         // The lock file may still contain the receipt of a deleted database.
         durable::set_length(&lock, &member.join(SQLITE_LOCK_FILE), 0)?;
         for left in [new.clone(), member.join(format!("{NEW_FILE}-journal"))] {
             durable::remove_file(&left)?;
         }
+
         // Create the file first, so that only its owner can access it.
         let file = durable::create(&new, durable::PRIVATE_FILE_MODE)?;
         let failed = |source| StoreError::Sqlite { act: "write", path: new.clone(), source };
+
         let made = || {
             let connection = Connection::open_with_flags(&new, open_flags())?;
             // Skip journaling and syncing here, because the file is synced once before it is renamed.
@@ -153,6 +158,7 @@ impl SqliteStore {
             connection.execute_batch("COMMIT; PRAGMA journal_mode=WAL;")?;
             connection.close().map_err(|(_, error)| error)
         };
+
         if let Err(source) = made() {
             durable::remove_file(&new)?;
             return Err(failed(source));
@@ -239,7 +245,8 @@ fn check_log(member: &Path, lock: &File) -> Result<WalStatus, WriteError> {
     {
         return Ok(WalStatus::default());
     }
-    let (path, log_path) = (member.join(SQLITE_FILE), member.join(SQLITE_WAL_FILE));
+    let path = member.join(SQLITE_FILE);
+    let log_path = member.join(SQLITE_WAL_FILE);
     let database = File::open(&path).on("read", &path)?;
     let log = match File::open(&log_path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,

@@ -196,7 +196,8 @@ pub fn first_row_from(connection: &Connection, revision: i64) -> rusqlite::Resul
     let mut next = connection.prepare_cached("SELECT id, rev FROM log WHERE id >= ?1 ORDER BY id LIMIT 1")?;
     let newest =
         connection.prepare_cached("SELECT max(id) FROM log")?.query_row([], |row| row.get::<_, Option<i64>>(0))?;
-    let (mut low, mut high) = (0, newest.unwrap_or(0) + 1);
+    let mut low = 0;
+    let mut high = newest.unwrap_or(0) + 1;
     while low < high {
         let middle = low + (high - low) / 2;
         match next.query_row([middle], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?))).optional()? {
@@ -260,7 +261,8 @@ pub fn size(connection: &Connection) -> rusqlite::Result<DatabaseSize> {
     // This runs after every commit, so the statements are cached.
     let number = |pragma| connection.prepare_cached(pragma)?.query_row([], |row| row.get::<_, i64>(0));
     let size = number("PRAGMA page_size")?;
-    let (all, free) = (number("PRAGMA page_count")?, number("PRAGMA freelist_count")?);
+    let all = number("PRAGMA page_count")?;
+    let free = number("PRAGMA freelist_count")?;
     let bytes = |pages: i64| (pages * size).unsigned_abs();
     Ok(DatabaseSize { total: bytes(all), in_use: bytes(all - free) })
 }

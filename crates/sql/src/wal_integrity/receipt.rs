@@ -50,7 +50,8 @@ impl ReceiptOrigin {
 
 /// Reads the receipt from a lock file. Returns `None` if it is missing, is torn, or was copied from another file.
 pub(super) fn read(lock: &File) -> io::Result<Option<CommitReceipt>> {
-    let (mut bytes, origin) = ([0; RECEIPT_BYTES], ReceiptOrigin::of(lock)?);
+    let mut bytes = [0; RECEIPT_BYTES];
+    let origin = ReceiptOrigin::of(lock)?;
     if !read_at(lock, &mut bytes, 0)? || !bytes[stamp::ENCODED_BYTES..].starts_with(&origin.file) {
         return Ok(None);
     }

@@ -27,7 +27,8 @@ impl StampSession {
     /// Creates a session that writes its receipts to `lock`. The caller must call [`Self::begin`] before the first
     /// commit.
     pub fn new(lock: &File, lock_path: &Path) -> io::Result<Self> {
-        let (id, origin) = (u64::from_be_bytes(random_bytes()?), ReceiptOrigin::of(lock)?);
+        let id = u64::from_be_bytes(random_bytes()?);
+        let origin = ReceiptOrigin::of(lock)?;
         Ok(Self {
             id,
             last: CommitStamp::default(),

@@ -58,15 +58,19 @@ pub(super) fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result
 
 /// Reads the stamps from the log of a database with this page size.
 pub(super) fn read(log: &File, page_size: usize) -> io::Result<WalStamps> {
-    let (mut found, mut header) = (WalStamps::default(), [0; HEADER_BYTES]);
+    let mut found = WalStamps::default();
+    let mut header = [0; HEADER_BYTES];
     if !read_at(log, &mut header, 0)? {
         return Ok(found);
     }
+
     let magic = word_at(&header, 0);
     let mut checksum = Checksum { sums: [0; 2], is_big_endian: magic & 1 == 1 };
     checksum.add(&header[..24]);
     let mut is_valid = magic & !1 == MAGIC && checksum.matches(&header[24..]);
-    let (mut frame, mut offset) = (vec![0; FRAME_HEADER_BYTES + page_size], HEADER_BYTES as u64);
+
+    let mut frame = vec![0; FRAME_HEADER_BYTES + page_size];
+    let mut offset = HEADER_BYTES as u64;
     while read_at(log, &mut frame, offset)? {
         offset += frame.len() as u64;
         let (head, page) = frame.split_at(FRAME_HEADER_BYTES);
@@ -76,6 +80,7 @@ pub(super) fn read(log: &File, page_size: usize) -> io::Result<WalStamps> {
             let has_same_salt = head[8..16] == header[16..24];
             is_valid = has_same_salt && checksum.matches(&head[16..]);
         }
+
         if word_at(head, 0) == PAGE_NUMBER {
             found.ignored.extend(CommitStamp::in_page(page).filter(|stamp| stamp.commit > 0));
         }
@@ -84,5 +89,6 @@ pub(super) fn read(log: &File, page_size: usize) -> io::Result<WalStamps> {
             found.committed.append(&mut found.ignored);
         }
     }
+
     Ok(found)
 }

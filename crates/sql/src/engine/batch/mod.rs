@@ -281,8 +281,11 @@ impl<'w> WriteBatch<'w> {
     /// Runs one request atomically. If the request fails partway through, its changes are undone and the rest of the
     /// batch is kept.
     pub(super) fn run_atomically<T>(&mut self, request: impl FnOnce(&mut Self) -> BatchResult<T>) -> BatchResult<T> {
-        let (step, row, drafted) = (self.indexed.len(), self.next_row, self.entry_bytes());
-        let (lease_changes, checksum) = (self.leases.len(), self.checksum);
+        let step = self.indexed.len();
+        let row = self.next_row;
+        let drafted = self.entry_bytes();
+        let lease_changes = self.leases.len();
+        let checksum = self.checksum;
         self.share = BudgetReservation::default();
         let done = request(self);
         if done.is_err() && row < self.next_row && self.failure.is_none() {
@@ -291,7 +294,8 @@ impl<'w> WriteBatch<'w> {
             })?;
             self.undo_from(step, row);
             self.leases.truncate(lease_changes);
-            (self.next_row, self.checksum) = (row, checksum);
+            self.next_row = row;
+            self.checksum = checksum;
             self.events.clear();
             if let Some(draft) = &mut self.draft {
                 draft.truncate(drafted);
@@ -359,7 +363,8 @@ impl<'w> WriteBatch<'w> {
         if revision <= self.revision {
             return Err(EngineError::Compacted);
         }
-        let (id, kind) = (self.next_row, RowKind::Bump);
+        let id = self.next_row;
+        let kind = RowKind::Bump;
         let row = LogRow { id, revision, sub: 0, kind, created: 0, version: 0, lease: 0, key: b"", value: b"" };
         self.insert_row(&row, KeyVersion::of(&row, 0))?;
         self.run_in_transaction(|connection| lost_writes::record_bump(connection, revision))?;
@@ -383,7 +388,8 @@ impl<'w> WriteBatch<'w> {
 
     /// Sets or deletes a key in a bucket other than `key`, and records the change in the journal entry.
     pub(super) fn set_pair(&mut self, pair: EntryPair<'_>) -> BatchResult<()> {
-        let (name, mut checksum) = (pair.bucket.name(), self.checksum);
+        let name = pair.bucket.name();
+        let mut checksum = self.checksum;
         if let Some(checksum) = &mut checksum {
             self.run_in_transaction(|connection| checksum.replace_pair(connection, name, pair.key, pair.value))?;
         }

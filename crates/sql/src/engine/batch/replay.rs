@@ -25,6 +25,7 @@ impl WriteBatch<'_> {
         self.advance_position(previous, DataVersion::of(self.revision, &self.auth), entry.position)?;
         let entry = EntryReader::parse(&entry.data).map_err(DatabaseError::from)?;
         let silent = self.silent + entry.silent;
+
         for pair in entry {
             let pair = pair.map_err(DatabaseError::from)?;
             let EntryPair { bucket, key, value } = pair;
@@ -58,10 +59,12 @@ impl WriteBatch<'_> {
                 }
                 _ => {}
             }
+
             if !bucket.name().is_empty() {
                 self.set_pair(pair)?;
             }
         }
+
         self.end_revision();
         self.silent = silent;
         Ok(())
@@ -78,6 +81,7 @@ impl WriteBatch<'_> {
         if revision != self.revision + 1 {
             return Err(DatabaseError::from(MalformedEntry).into());
         }
+
         let before = self.newest_version(change.record.key).map_or(0, |before| before.lease);
         let version = KeyVersion {
             revision,
@@ -89,6 +93,7 @@ impl WriteBatch<'_> {
             is_deletion: change.record.is_tombstone,
             value_check: 0,
         };
+
         self.add_version(change.record.key, &Bytes::copy_from_slice(change.value), version)?;
         let key = self.events.last().map(|event| event.key.clone()).unwrap_or_default();
         self.reassign_lease(&key, before, change.lease);

@@ -87,19 +87,24 @@ impl WriteBatch<'_> {
             // An earlier operation in the transaction has deleted the key. etcd 3.6 panics in this case.
             return Err(EngineError::KeyNotFound);
         }
-        let value = match before.filter(|_| request.ignore_value) {
-            Some(before) => self.read_value(&before)?,
+
+        let value = match before {
+            Some(before) if request.ignore_value => self.read_value(&before)?,
             // Copy the value, because a slice would keep the whole request's buffer alive in the cache.
-            None => Bytes::copy_from_slice(&request.value),
+            _ => Bytes::copy_from_slice(&request.value),
         };
-        let lease = before.filter(|_| request.ignore_lease).map_or(request.lease, |before| before.lease);
-        let prev_kv = match before.filter(|_| request.prev_kv) {
-            Some(before) => {
+        let lease = match before {
+            Some(before) if request.ignore_lease => before.lease,
+            _ => request.lease,
+        };
+        let prev_kv = match before {
+            Some(before) if request.prev_kv => {
                 self.shared.room.try_reserve(&mut self.share, request.key.len() as u64 + u64::from(before.size))?;
                 Some(self.read_key_value(&request.key, &before)?)
             }
-            None => None,
+            _ => None,
         };
+
         let version = KeyVersion {
             revision,
             created: before.map_or(revision, |before| before.created),
@@ -111,6 +116,7 @@ impl WriteBatch<'_> {
             value_check: 0,
         };
         self.add_version(&request.key, &value, version)?;
+
         let key = self.events.last().map(|event| event.key.clone()).unwrap_or_default();
         self.reassign_lease(&key, before.map_or(0, |before| before.lease), lease);
         Ok(PutResponse { header: Some(ResponseHeader { revision, ..ResponseHeader::default() }), prev_kv })
@@ -144,7 +150,8 @@ impl WriteBatch<'_> {
     }
 
     fn delete_key(&mut self, key: &Bytes, lease: i64) -> BatchResult<()> {
-        let (revision, row) = (self.revision + 1, self.next_row);
+        let revision = self.revision + 1;
+        let row = self.next_row;
         let deletion =
             KeyVersion { revision, created: 0, changes: 0, lease: 0, row, size: 0, is_deletion: true, value_check: 0 };
         self.add_version(key, &Bytes::new(), deletion)?;

@@ -90,7 +90,8 @@ pub(in crate::engine) struct BatchLeases<'l> {
 
 impl BatchLeases<'_> {
     fn surviving(&self, id: i64) -> Option<&Lease> {
-        self.committed.get(id).filter(|_| self.staged.leases.get(&id).is_none_or(|staged| !staged.is_replaced))
+        let is_replaced = self.staged.leases.get(&id).is_some_and(|staged| staged.is_replaced);
+        if is_replaced { None } else { self.committed.get(id) }
     }
 
     /// Returns the TTL of a lease, or `None` if the lease does not exist.

@@ -73,6 +73,7 @@ async fn try_log_in(
     if let Some(database) = database {
         options = options.database(database);
     }
+
     if tls == TlsUse::Never && !endpoint.options.forbids_native_password {
         match target.place {
             DatabaseHost::Host(host, port) => {
@@ -84,6 +85,7 @@ async fn try_log_in(
             DatabaseHost::Socket(_) => {}
         }
     }
+
     let listener = RelayListener::bind("")?;
     let options = options.socket(listener.prefix());
     let relaying = async {
@@ -116,7 +118,7 @@ async fn relay_handshake(
     // If sqlx starts with a different plugin than the account uses, the server asks it to switch. Only then can the
     // relay intervene.
     let forbids_native = target.endpoint.options.forbids_native_password;
-    let without_native = greeting.payload.strip_suffix(NATIVE_PLUGIN).filter(|_| forbids_native);
+    let without_native = if forbids_native { greeting.payload.strip_suffix(NATIVE_PLUGIN) } else { None };
     if let Some(start) = greeting.payload.strip_suffix(SHA256_PLUGIN).or(without_native) {
         greeting.payload = [start, CACHING_SHA2_PLUGIN].concat();
     }
@@ -144,6 +146,7 @@ async fn relay_authentication(
 ) -> Result<(), LoginError> {
     let options = &target.endpoint.options;
     let password = || [target.password().as_bytes(), &[0]].concat();
+
     for _ in 0..MAX_LOGIN_ROUNDS {
         let request = Packet::read(server).await?;
         let reply = match request.payload.as_slice() {
@@ -172,6 +175,7 @@ async fn relay_authentication(
         };
         request.reply(reply).write(server).await?;
     }
+
     Err(LoginError::protocol("the server did not complete the login"))
 }
 

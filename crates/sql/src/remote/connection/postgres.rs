@@ -62,7 +62,8 @@ pub(super) async fn open_existing(target: &ConnectTarget<'_>) -> Result<PgConnec
 
 /// Creates the database and connects to it. `missing` is the failure of the first attempt to connect.
 async fn create_database(login: &PostgresLogin<'_>, missing: LoginError) -> Result<PgConnection, DatabaseError> {
-    let (target, name) = (login.target, quote_identifier(login.database));
+    let target = login.target;
+    let name = quote_identifier(login.database);
     let cannot_create = |failure: LoginError| match failure.server_message() {
         // Other errors, such as a standby or a shutdown, are not solved by creating the database by hand.
         Some(message) if failure.has_state(&["42501", "28000", "28P01", NO_SUCH_DATABASE]) => target.misconfigured(
@@ -74,13 +75,16 @@ async fn create_database(login: &PostgresLogin<'_>, missing: LoginError) -> Resu
         ),
         _ => explain_login_error(target, failure),
     };
+
     let mut of_system = match (PostgresLogin { database: "postgres", ..*login }).run().await {
         Ok(connection) => connection,
         Err(failure) if missing.has_state(&[NO_SUCH_DATABASE]) => return Err(cannot_create(failure)),
         Err(_) => return Err(explain_login_error(target, missing)),
     };
+
     let created = sqlx::raw_sql(AssertSqlSafe(format!("CREATE DATABASE {name}"))).execute(&mut of_system).await;
     drop(of_system);
+
     // After the failed login, PgBouncer makes clients wait until it tries again (`server_login_retry`, 15 s).
     match (login.run().await, created.map_err(LoginError::from)) {
         (Ok(connection), _) => Ok(connection),
@@ -134,6 +138,7 @@ struct Privileges {
 async fn check_privileges(target: &ConnectTarget<'_>, connection: &mut PgConnection) -> Result<(), DatabaseError> {
     const QUERY: &str = "SELECT current_user::text, current_setting('search_path'), current_schema()::text, \
         has_schema_privilege(current_schema(), 'CREATE'), has_table_privilege(to_regclass('quorate_journal'), 'SELECT')";
+
     let found = sqlx::raw_sql(QUERY).fetch_one(connection).await.and_then(|row| {
         Ok(Privileges {
             user: row.try_get(0)?,
@@ -149,6 +154,7 @@ async fn check_privileges(target: &ConnectTarget<'_>, connection: &mut PgConnect
         Err(sqlx::Error::Database(_) | sqlx::Error::ColumnDecode { .. }) => return Ok(()),
         Err(error) => return Err(classify_error(&target.label, &error)),
     };
+
     let user = quote_identifier(&user);
     let (why, statement) = match (schema.as_deref().map(quote_identifier), may_read, may_create) {
         (_, Some(true), _) | (_, None, Some(true)) => return Ok(()),
@@ -170,6 +176,7 @@ async fn check_privileges(target: &ConnectTarget<'_>, connection: &mut PgConnect
             )
         }
     };
+
     let database = quote_identifier(&target.endpoint.database);
     Err(target
         .misconfigured(why, format!("as an administrator, connect to the database {database} and run: {statement}")))

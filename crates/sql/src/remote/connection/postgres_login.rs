@@ -57,7 +57,8 @@ impl PostgresLogin<'_> {
     }
 
     async fn attempt(&self, tls: TlsUse, has_used_tls: &mut bool) -> Result<PgConnection, LoginError> {
-        let (target, endpoint) = (self.target, self.target.endpoint);
+        let target = self.target;
+        let endpoint = self.target.endpoint;
         let options = PgConnectOptions::new_without_pgpass()
             .username(&endpoint.user)
             .password(target.password())
@@ -67,6 +68,7 @@ impl PostgresLogin<'_> {
             .extra_float_digits(None)
             .ssl_mode(PgSslMode::Disable)
             .disable_statement_logging();
+
         if tls == TlsUse::Never && self.can_connect_directly() {
             let mut options = match target.place {
                 DatabaseHost::Host(_, port) => options.host(&target.address()).port(*port),
@@ -78,6 +80,7 @@ impl PostgresLogin<'_> {
             }
             return Ok(PgConnection::connect_with(&options).await?);
         }
+
         let listener = RelayListener::bind(&format!("/{}", postgres_socket_name(options.get_port())))?;
         let options = options.socket(listener.prefix());
         let relaying = async {
@@ -111,10 +114,12 @@ impl PostgresLogin<'_> {
         if tls != TlsUse::Never && (self.target.endpoint.options.tls.is_direct || offers_tls(&mut server).await?) {
             *has_used_tls = true;
             let TlsSession { socket, server_certificate } = tls::handshake(self.target, server).await?;
-            (server, certificate) = (socket, server_certificate);
+            server = socket;
+            certificate = server_certificate;
         } else if tls == TlsUse::Always {
             return Err(LoginError::NoTls);
         }
+
         let startup = read_body(driver).await?;
         send(&mut server, &with_length_prefix(&self.with_own_options(&startup))).await?;
         // With TLS 1.3, this is also where a rejected client certificate shows.
@@ -123,6 +128,7 @@ impl PostgresLogin<'_> {
             let certificate = certificate.ok_or(LoginError::NoTls)?.to_vec();
             answer = authenticate_bound(&mut server, answer, self.target.password(), certificate).await?;
         }
+
         send(driver, &answer.encode()).await?;
         Ok(server)
     }
@@ -214,7 +220,11 @@ impl Message {
 
     /// Returns the text of an authentication request of this type.
     fn authentication(&self, kind: u32) -> Option<&str> {
-        let text = self.body.strip_prefix(&kind.to_be_bytes()).filter(|_| self.tag == b'R')?;
+        if self.tag != b'R' {
+            return None;
+        }
+
+        let text = self.body.strip_prefix(&kind.to_be_bytes())?;
         str::from_utf8(text).ok()
     }
 }

@@ -22,7 +22,8 @@ pub(super) struct TlsSession {
 
 /// Starts TLS on a socket whose server is waiting for the handshake.
 pub(super) async fn handshake(target: &ConnectTarget<'_>, socket: BoxedSocket) -> Result<TlsSession, LoginError> {
-    let (endpoint, host) = (target.endpoint.clone(), target.host_name().to_owned());
+    let endpoint = target.endpoint.clone();
+    let host = target.host_name().to_owned();
     let name =
         ServerName::try_from(host.clone()).map_err(|_| LoginError::protocol("the host is not a valid DNS name"))?;
     let config = blocking(move || client_config(&endpoint, host)).await;
@@ -45,12 +46,14 @@ fn client_config(endpoint: &DatabaseEndpoint, host: String) -> Result<ClientConf
             })
         }
     };
+
     let options = &endpoint.options.tls;
     let versions: Vec<&'static SupportedProtocolVersion> = match options.only_version {
         None => rustls::DEFAULT_VERSIONS.to_vec(),
         Some(TlsVersion::V1_2) => vec![&rustls::version::TLS12],
         Some(TlsVersion::V1_3) => vec![&rustls::version::TLS13],
     };
+
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&versions)
         .map_err(LoginError::Handshake)?
@@ -60,6 +63,7 @@ fn client_config(endpoint: &DatabaseEndpoint, host: String) -> Result<ClientConf
         Some(certificate) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certificate))),
         None => builder.with_no_client_auth(),
     };
+
     config.enable_sni = !options.omits_server_name;
     if options.is_direct {
         config.alpn_protocols = vec![b"postgresql".to_vec()];
