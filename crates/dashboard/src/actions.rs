@@ -197,6 +197,7 @@ impl ActionRunner {
         if last.as_ref().is_some_and(|action| action.end.is_none()) {
             return Err(ActionError::Busy.into());
         }
+
         let begun = clock::unix_seconds(clock::now());
         *last = Some(DashboardAction {
             what,
@@ -209,25 +210,32 @@ impl ActionRunner {
             end: None,
         });
         drop(last);
-        let (target, action) = (target.clone(), Arc::clone(&self.0));
+
+        let target = target.clone();
+        let action = Arc::clone(&self.0);
         let seen = Arc::clone(&self.0);
         let work = tokio::spawn(async move {
             let progress = move |step: &str, done, total| {
                 if let Some(action) = seen.lock().as_mut() {
-                    (action.step, action.done, action.total) = (step.to_owned(), done, total);
+                    step.clone_into(&mut action.step);
+                    action.done = done;
+                    action.total = total;
                 }
             };
             target.stream(endpoint, &request, STALL_TIMEOUT, progress).await.map(outcome)
         });
+
         tokio::spawn(async move {
             let end = match work.await {
                 Ok(done) => done.map_err(|error| ErrorReport::of(&error)),
                 Err(_) => Err(ErrorReport::of(&ActionError::Lost)),
             };
             if let Some(action) = action.lock().as_mut() {
-                (action.ended, action.end) = (clock::unix_seconds(clock::now()), Some(end));
+                action.ended = clock::unix_seconds(clock::now());
+                action.end = Some(end);
             }
         });
+
         Ok(())
     }
 }

@@ -81,6 +81,7 @@ pub async fn collect(dashboard: &DashboardContext, status: &ServerStatus) -> Res
     let (own, theirs) = tokio::join!(list_own_snapshots(dashboard), theirs);
     let (ListSnapshotsResponse { node, items, failure, other_clusters, .. }, late) =
         own.map_err(ControlError::for_read_only_request)?;
+
     let mut notes: Vec<String> = failure.iter().map(ToString::to_string).chain(late).collect();
     let mut all: Vec<SnapshotCopy> = items.into_iter().map(|entry| SnapshotCopy::new(entry, Some(&node))).collect();
     for answer in theirs {
@@ -91,12 +92,14 @@ pub async fn collect(dashboard: &DashboardContext, status: &ServerStatus) -> Res
             }
         }
     }
+
     let (mut rows, others): (Vec<InventoryEntry>, Vec<InventoryEntry>) =
         inventory::group(all).into_iter().partition(may_be_snapshot);
     rows.sort_by(|one, other| (other.at, &other.name).cmp(&(one.at, &one.name)));
     for row in &mut rows {
         row.is_foreign = row.manifest.as_ref().is_some_and(|manifest| other_clusters.contains(&manifest.cluster_id));
     }
+
     Ok(SnapshotCatalog { rows, notes, other_files: others.into_iter().map(|row| row.name).collect() })
 }
 

@@ -65,7 +65,9 @@ async fn cached_schedule_chart(
 ) -> Markup {
     let mut seen = dashboard.charts.loaded.subscribe();
     if dashboard.charts.claim_refresh() {
-        let (dashboard, status, histories) = (Arc::clone(dashboard), status.clone(), histories.to_vec());
+        let dashboard = Arc::clone(dashboard);
+        let status = status.clone();
+        let histories = histories.to_vec();
         tokio::spawn(async move {
             let chart = Box::pin(load_schedule_chart(&dashboard, &status, &histories)).await;
             dashboard.charts.loaded.send_replace(Some(chart));
@@ -194,8 +196,12 @@ fn schedule_chart(
         Some(due) if !is_on(&options::ETCD_DISABLE_SNAPSHOTS) => scheduled_times(&due, period),
         _ => return Markup::default(),
     };
-    let (has_bucket, is_s3_only) = (is_on(&options::ETCD_S3), is_on(&options::ETCD_S3_ONLY));
-    let nodes = servers.iter().map(|server| server.node.as_str()).filter(|_| !has_bucket || !is_s3_only);
+
+    let has_bucket = is_on(&options::ETCD_S3);
+    let is_s3_only = is_on(&options::ETCD_S3_ONLY);
+    let storing_servers: &[MetricsHistory] = if has_bucket && is_s3_only { &[] } else { servers };
+    let nodes = storing_servers.iter().map(|server| server.node.as_str());
+
     // A snapshot that an operator took says nothing about the schedule.
     let is_on_demand =
         |row: &InventoryEntry| row.manifest.as_ref().is_some_and(|manifest| manifest.reason == ON_DEMAND);
@@ -205,6 +211,7 @@ fn schedule_chart(
         kept.sort_unstable();
         ScheduleRow::match_slots(&due, &kept, period.now)
     };
+
     html! {
         div.head { h2 { "Scheduled snapshots" } a.button.first href="snapshots#now" { "Snapshot now" } }
         div.lanes {
@@ -272,10 +279,12 @@ fn line_path(
     top: f64,
     value: impl Fn(&HistorySample) -> Option<f64>,
 ) -> (String, Option<(u64, f64)>) {
-    let (mut path, mut last) = (String::new(), None::<(u64, f64)>);
+    let mut path = String::new();
+    let mut last = None::<(u64, f64)>;
     for sample in samples.iter().filter(|sample| sample.at >= period.begin) {
         let Some(found) = value(sample) else { continue };
-        let (x, y) = (period.x_coordinate(sample.at), HEIGHT * (1.0 - (found / top).clamp(0.0, 1.0)));
+        let x = period.x_coordinate(sample.at);
+        let y = HEIGHT * (1.0 - (found / top).clamp(0.0, 1.0));
         // A gap means that the server was not serving. `h0` makes a single sample visible as a dot.
         let _ = match last {
             Some((before, _)) if sample.at.saturating_sub(before) <= 3 * SAMPLE_INTERVAL_SECS => {

@@ -90,6 +90,7 @@ impl DeletionScope {
                 ("the damaged copy of ", format!("The snapshot can still be restored from {}.", listed(&usable)))
             }
         };
+
         Some(html! {
             section.answer.attention id="answer" {
                 (layout::page_heading("attention", &format!("Delete {what}{} from {places}?", row.name)))
@@ -123,6 +124,7 @@ impl DeletionScope {
         let copies = self.copies(row);
         let (in_bucket, on_servers): (Vec<&SnapshotCopy>, Vec<&SnapshotCopy>) =
             copies.into_iter().partition(|copy| copy.is_in_s3());
+
         // Include the bucket's copy in the first request, so that the server checks both copies before it deletes
         // either.
         let mut names: Vec<String> = in_bucket.iter().map(|copy| copy.location.clone()).collect();
@@ -130,12 +132,14 @@ impl DeletionScope {
         if nodes.is_empty() {
             nodes.push(&status.node);
         }
+
         for (index, node) in nodes.into_iter().enumerate() {
             names.extend(on_servers.get(index).map(|copy| copy.location.clone()));
             let server =
                 if node == status.node { dashboard.target.clone() } else { dashboard.target_for_node(node).await? };
             let request =
                 DeleteSnapshotsRequest { names: std::mem::take(&mut names), ..DeleteSnapshotsRequest::default() };
+
             let answer = server.stream(endpoints::DELETE_SNAPSHOTS, &request, DELETE_TIMEOUT, |_, _, _| {}).await;
             let deleted = answer.map_err(|error| without_flag_advice(ErrorReport::of(&error)))?;
             if let Some(failure) = deleted.failure {
@@ -145,6 +149,7 @@ impl DeletionScope {
                 return Err(CopyKept { location: kept.location, reason: kept.reason.unwrap_or_default() }.into());
             }
         }
+
         let what = if self == Self::DamagedCopies { "the damaged copy of " } else { "" };
         Ok(format!("Deleted {what}{} from {}.", row.name, listed(&self.store_labels(row))))
     }

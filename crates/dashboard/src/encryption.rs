@@ -17,6 +17,7 @@ pub fn render_summary(status: &ServerStatus) -> Markup {
     let problems = status.problems.iter().filter(|problem| about_keys.contains(&problem.code));
     let problems: Vec<DisplayedProblem> = problems.map(DisplayedProblem::from).collect();
     let encryption = status.encryption.as_ref().filter(|found| found.is_on() || found.requires_signature);
+
     html! {
         @if encryption.is_some() || !problems.is_empty() {
             section.stack id="encryption" {

@@ -32,7 +32,9 @@ pub fn with_thousands_separators(number: u64) -> String {
 
 /// Formats a duration with at most two units, such as `2 h 27 min`.
 pub fn format_duration(seconds: u64) -> String {
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
     let two = |large: u64, unit: &str, small: u64, lesser: &str| {
         if small == 0 { format!("{large} {unit}") } else { format!("{large} {unit} {small} {lesser}") }
     };
@@ -71,7 +73,8 @@ pub(crate) fn format_second(ms: u64, now_ms: u64) -> String {
 }
 
 fn format_with_day(seconds: u64, now: u64, time_format: &str) -> String {
-    let (at, now) = (to_utc(seconds), to_utc(now));
+    let at = to_utc(seconds);
+    let now = to_utc(now);
     let day_format = match at.date_naive() {
         day if day == now.date_naive() => "",
         day if day.year() == now.year() => "%-d %B, ",

@@ -41,7 +41,8 @@ pub async fn changes_of(dashboard: &DashboardContext, key: &str) -> Vec<ListedRe
 pub async fn render_last_deletion(dashboard: &DashboardContext, prefix: &str) -> Markup {
     let request = ArchiveSearchRequest { last_deletion: Some(prefix.to_owned()), ..Default::default() };
     let found = search(dashboard, request, DELETION_TIMEOUT).await;
-    let (Some(moment), count) = (found.before_deletion, found.deleted_keys) else { return Markup::default() };
+    let Some(moment) = found.before_deletion else { return Markup::default() };
+
     if found.is_deletion_spread {
         let prefix = quote(&format!("--prefix={}", pasteable(prefix).unwrap_or_else(|| "PREFIX".to_owned())));
         return html! {
@@ -51,6 +52,8 @@ pub async fn render_last_deletion(dashboard: &DashboardContext, prefix: &str) ->
             }
         };
     }
+
+    let count = found.deleted_keys;
     let before =
         KeySource { source: Moment::exact(moment.timeline, moment.revision).to_string(), handle: String::new() };
     html! {

@@ -84,10 +84,12 @@ async fn respond(dashboard: &DashboardContext, session: &BrowserSession, mut req
         Ok(status) => status,
         Err(error) => return layout::unavailable_page(session, NavTab::Keys, &error),
     };
+
     let frame = PageLayout { title: "Copy keys back", tab: NavTab::Keys, session, refresh: None };
     if status.external.is_some() {
         return layout::page(&frame, Some(&status), &render_external_help(&request));
     }
+
     let contents = match key_source::call(dashboard, &status, &request.from, endpoints::COPY_KEYS, &request).await {
         Ok(answer) if request.revert && !answer.revert => {
             layout::error_heading(&ErrorReport::of(&ControlError::Outdated))
@@ -105,6 +107,7 @@ async fn respond(dashboard: &DashboardContext, session: &BrowserSession, mut req
                 session.leave_notice(notice);
                 return Redirect::to(&back_link(&request)).into_response();
             }
+
             render_preview(session, &request, &answer)
         }
         Err(error) => html! {
@@ -112,6 +115,7 @@ async fn respond(dashboard: &DashboardContext, session: &BrowserSession, mut req
             section id="back" { a.button href=(back_link(&request)) { "Back to the keys" } }
         },
     };
+
     layout::page(&frame, Some(&status), &contents)
 }
 
@@ -119,6 +123,7 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
     let summary = &preview.summary;
     let written = summary.copied + summary.overwritten;
     let keys = spell_count(written, "key");
+
     let revision = request.revision.map(|revision| revision.to_string()).unwrap_or_default();
     let selection = [
         (selection_param(request.exact), &*request.prefix),
@@ -129,10 +134,12 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
     let values = [("overwrite", if request.overwrite { "on" } else { "" }), ("values", "on")];
     let with_overwrite =
         |value| page_link("copy-back", &request.from, &[&selection[..], &[("overwrite", value)]].concat());
+
     let (class, title) = match written {
         0 => ("", "There is nothing to copy back.".to_owned()),
         _ => ("attention", format!("Copy {keys} back into the live data?")),
     };
+
     html! {
         section.answer.(class) id="answer" {
             (layout::page_heading(class, &title))
@@ -201,7 +208,8 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
 
 fn render_external_help(request: &CopyKeysRequest) -> Markup {
     let prefix = key_source::pasteable(&request.prefix).unwrap_or_else(|| "PREFIX".to_owned());
-    let (keys, source) = (quote(&format!("--prefix={prefix}")), &request.from.source);
+    let keys = quote(&format!("--prefix={prefix}"));
+    let source = &request.from.source;
     let last = key_source::pinned_point(source).map(|point| point.revision);
     let command = request.command_line(&keys, source, last);
     // The flags of this server follow the command's name, because the keys can contain any text.

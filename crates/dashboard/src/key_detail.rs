@@ -60,6 +60,7 @@ pub async fn page(
         Ok(status) => status,
         Err(error) => return layout::unavailable_page(&session, NavTab::Keys, &error),
     };
+
     let with = KeySource { source: escape_control(asked.get("with").unwrap_or_default()), handle: String::new() };
     let mut shown =
         ShownKey { key: key_param(&asked, "name"), from: key_source::from_params(&asked), with, archived: Vec::new() };
@@ -67,9 +68,11 @@ pub async fn page(
         let request = KeyHistoryRequest { from, key: key_param(&asked, "name"), before, limit };
         key_source::call(&dashboard, &status, &request.from, endpoints::KEY_HISTORY, &request).await
     };
+
     // Read the other source first, because the server keeps only the last snapshot open.
     let other =
         if shown.with.source == shown.from.source { None } else { Some(read(shown.with.clone(), None, 0).await) };
+
     // The extra change provides the old value for the last change on the page.
     let before: Option<i64> = asked.get("before").and_then(|text| text.parse().ok());
     let found = read(shown.from.clone(), before, PAGE_CHANGES + 1).await;
@@ -79,10 +82,12 @@ pub async fn page(
     if let Some(Ok(other)) = &other {
         shown.with.source.clone_from(&other.from.source);
     }
+
     let (suggestions, archived) =
         tokio::join!(key_source::render_suggestions(&dashboard), key_archive::changes_of(&dashboard, &shown.key));
     let last_revision = |found: &KeyHistoryResponse| found.revision.min(before.unwrap_or(i64::MAX).saturating_sub(1));
     shown.archived = archived;
+
     let contents = html! {
         (key_source::render_notice(&session))
         @match &found {
@@ -101,13 +106,15 @@ pub async fn page(
         }
         @if let Ok(found) = &found { section.stack id="history" { (shown.render_history(&found.changes, last_revision(found))) } }
     };
+
     let frame = PageLayout { title: &shown.key, tab: NavTab::Keys, session: &session, refresh: None };
     layout::page(&frame, Some(&status), &contents)
 }
 
 impl ShownKey {
     fn render_answer(&self, found: &KeyHistoryResponse, other: Option<&KeyHistoryResponse>) -> Markup {
-        let (here, there) = (key_source::label(&self.from), key_source::label(&self.with));
+        let here = key_source::label(&self.from);
+        let there = key_source::label(&self.with);
         let sentence = match (&found.current, other.map(|other| &other.current)) {
             (None, None) => format!("This key does not exist in {here}."),
             (Some(_), None) => format!("This key exists in {here}."),
@@ -176,6 +183,7 @@ impl ShownKey {
             Some(_) => ("Changed", "The old value has been compacted."),
             None => ("Deleted", "The old value has been compacted."),
         };
+
         let pane = |title: &str, revision, value, absence| ValuePane {
             title: title.to_owned(),
             from: &self.from,
@@ -186,9 +194,11 @@ impl ShownKey {
         // Each value is addressed by its last revision, because its first revision may have been compacted.
         let old = pane("Old value", change.revision - 1, previous.and_then(|previous| previous.put.as_ref()), absence);
         let new = pane("New value", valid_until, change.put.as_ref(), "The key was deleted.");
+
         // Without a revision bump, two timelines can have the same revision.
         let archived: Vec<_> =
             self.archived.iter().filter(|one| one.revision == change.revision && !one.is_late).collect();
+
         html! {
             div.change {
                 h3 {

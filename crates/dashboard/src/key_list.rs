@@ -33,6 +33,7 @@ pub async fn page(
         Ok(status) => status,
         Err(error) => return layout::unavailable_page(&session, NavTab::Keys, &error),
     };
+
     let mut request = ListKeysRequest {
         from: key_source::from_params(&asked),
         prefix: key_param(&asked, "prefix"),
@@ -45,17 +46,21 @@ pub async fn page(
     if let Ok(listed) = &listed {
         request.from.clone_from(&listed.from);
     }
+
     let shows_values = asked.get("values").is_some();
-    let (mut deletion, mut missing) = (Markup::default(), None);
-    match listed.as_ref().ok().filter(|_| !request.prefix.is_empty() && request.after.is_empty()) {
-        Some(listed) if listed.items.is_empty() => {
+    let mut deletion = Markup::default();
+    let mut missing = None;
+    let is_first_page_of_prefix = !request.prefix.is_empty() && request.after.is_empty();
+    if let Ok(listed) = &listed
+        && is_first_page_of_prefix
+    {
+        if listed.items.is_empty() {
             deletion = key_archive::render_last_deletion(&dashboard, &request.prefix).await;
-        }
-        Some(listed) if !request.from.is_live() && listed.live_failure.is_none() => {
+        } else if !request.from.is_live() && listed.live_failure.is_none() {
             missing = count_missing(&dashboard, &request, listed).await;
         }
-        _ => {}
     }
+
     let contents = html! {
         (key_source::render_notice(&session))
         @match &listed {
@@ -74,6 +79,7 @@ pub async fn page(
             @if let Ok(listed) = &listed { (render_folders(&request, listed)) (render_table(&request, listed, shows_values)) }
         }
     };
+
     let frame = PageLayout { title: "Keys", tab: NavTab::Keys, session: &session, refresh: None };
     layout::page(&frame, Some(&status), &contents)
 }
@@ -124,9 +130,11 @@ fn render_answer(
 ) -> Markup {
     let recorded = listed.recorded.as_deref().and_then(parse_time).map(|at| key_source::format_recorded(at * 1000));
     let ListKeysRequest { from, prefix, after } = request;
-    let total = listed.count.or((!listed.has_more).then_some(listed.items.len() as u64)).filter(|_| after.is_empty());
+    let counted = listed.count.or((!listed.has_more).then_some(listed.items.len() as u64));
+    let total = if after.is_empty() { counted } else { None };
     let keys = total
         .map_or_else(|| "keys".to_owned(), |total| spell_count(usize::try_from(total).unwrap_or(usize::MAX), "key"));
+
     html! {
         section.answer id="answer" {
             h1 {
@@ -158,7 +166,8 @@ fn render_table(request: &ListKeysRequest, listed: &ListKeysResponse, shows_valu
     let ListKeysRequest { from, prefix, after } = request;
     let values = ("values", if shows_values { "on" } else { "" });
     let is_compared = listed.items.iter().any(|item| item.live.is_some());
-    let last = listed.items.last().filter(|_| listed.has_more);
+    let last = if listed.has_more { listed.items.last() } else { None };
+
     html! {
         @if let Some(report) = &listed.live_failure {
             div id="not-compared" { p { "These keys were not compared with the live data." } (layout::inline_error(report)) }

@@ -61,7 +61,11 @@ pub fn label(from: &KeySource) -> String {
 
 /// Returns the point in the archive, if the source has the form `@REVISION:TIMELINE`.
 pub fn pinned_point(source: &str) -> Option<ArchivePoint> {
-    let moment = parse_utc_moment(source).ok().filter(|_| is_moment(source))?;
+    if !is_moment(source) {
+        return None;
+    }
+
+    let moment = parse_utc_moment(source).ok()?;
     let ArchivePosition::Revision(revision) = moment.position else { return None };
     Some(ArchivePoint { timeline: moment.timeline?, revision })
 }

@@ -107,6 +107,7 @@ pub fn page(frame: &PageLayout<'_>, status: Option<&ServerStatus>, contents: &Ma
     let PageLayout { title, tab: current_tab, session, refresh } = frame;
     let node = status.map_or("", |status| status.node.as_str());
     let is_external = status.is_some_and(|status| status.external.is_some());
+
     let links = [
         (NavTab::Overview, "./", "Overview"),
         (NavTab::Snapshots, "snapshots", "Snapshots"),
@@ -120,9 +121,11 @@ pub fn page(frame: &PageLayout<'_>, status: Option<&ServerStatus>, contents: &Ma
         NavTab::Keys => !session.is_read_only(),
         _ => true,
     };
+
     let now = clock::unix_seconds(clock::now());
     // Keep the last known label, so that the page still identifies the cluster while its server is down.
     let cluster = session.remember_cluster(status.map(cluster_label));
+
     let body = html! {
         body.reads[session.is_read_only()] data-refresh=[refresh] {
             a.skip href="#content" { "Skip to content" }
@@ -155,6 +158,7 @@ pub fn page(frame: &PageLayout<'_>, status: Option<&ServerStatus>, contents: &Ma
             }
         }
     };
+
     document(title, &body).into_response()
 }
 
@@ -172,7 +176,7 @@ pub fn page_heading(class: &str, text: &str) -> Markup {
 pub fn headline(message: &str) -> String {
     const MAX_BYTES: usize = 100;
     let is_long_enough = |(at, _): &(usize, &str)| *at > "on a-node-name".len();
-    let end = message.match_indices(": ").find(is_long_enough).filter(|_| message.len() > MAX_BYTES);
+    let end = if message.len() > MAX_BYTES { message.match_indices(": ").find(is_long_enough) } else { None };
     let short = end.and_then(|(at, _)| message.get(..at)).unwrap_or(message);
     format!("{}.", capitalize(short.trim_end_matches('.')))
 }

@@ -37,10 +37,12 @@ pub async fn page(
         Ok(status) => status,
         Err(error) => return layout::unavailable_page(&session, NavTab::Overview, &error),
     };
+
     let now = clock::unix_seconds(clock::now());
     let answering = dashboard.answering_servers(&status).await;
     let (title, summary) = render_summary(&status, !session.is_read_only(), now);
     let has_issues = !(status.healthy && status.warnings.is_empty());
+
     let contents = html! {
         (summary)
         (undo::render_section(&answering, now).await)
@@ -48,6 +50,7 @@ pub async fn page(
         (incidents::render_section(&status.incidents, now))
         (charts::render(&dashboard, &status, &answering).await)
     };
+
     let frame = PageLayout {
         title: &title,
         tab: NavTab::Overview,
@@ -62,7 +65,8 @@ pub async fn page(
 pub fn render_summary(status: &ServerStatus, may_restore: bool, now: u64) -> (String, Markup) {
     let health = HealthSummary::of(status);
     let mut issues: Vec<DisplayedProblem> = health.causes.iter().map(DisplayedProblem::from).collect();
-    let (class, title) = (condition_class(health.condition), heading(status, issues.first()));
+    let class = condition_class(health.condition);
+    let title = heading(status, issues.first());
     issues.extend(status.warnings.iter().map(DisplayedProblem::from));
     let summary = html! {
         section.answer.(class) id="answer" aria-live="polite" {
@@ -104,7 +108,8 @@ fn heading(status: &ServerStatus, worst: Option<&DisplayedProblem>) -> String {
                 1 => "can lose one".to_owned(),
                 more => format!("can lose {}", spell_number(more)),
             };
-            let (up, all) = (size.reachable, size.voters);
+            let up = size.reachable;
+            let all = size.voters;
             format!("Healthy: {up} of {all} servers are up. The cluster {tolerance}.")
         }
         (HealthCondition::Healthy, None) => format!("Healthy: {} is up.", status.node),
@@ -120,6 +125,7 @@ fn render_key_figure(name: &str, value: &str, more: &str) -> Markup {
 fn render_key_figures(status: &ServerStatus, health: &HealthSummary, now: u64) -> Markup {
     let is_partly_seen = status.external.is_some() && status.size.reachable < status.size.voters;
     let days = status.certificates.iter().min_by_key(|certificate| certificate.days_left);
+
     html! {
         section id="facts" aria-label="Key figures" {
             dl.facts {
@@ -214,9 +220,11 @@ fn render_server_table(status: &ServerStatus) -> Markup {
     } else {
         status.servers.clone()
     };
+
     let dash = || "–".to_owned();
     // A SQL datastore has neither Raft roles nor its own etcd version.
     let is_etcd = status.datastore.is_etcd();
+
     html! {
         section id="servers" {
             div.head { h2 { "Servers" } }

@@ -104,6 +104,7 @@ pub async fn page(
         Ok(status) => status,
         Err(error) => return layout::unavailable_page(&session, NavTab::Snapshots, &error),
     };
+
     let view = match parse_subject(&asked) {
         _ if status.external.is_some() => RestoreView::without_refresh(external::restore_help(asked.get("name"))),
         // The Timeline page pins a moment such as `@-15m` to a revision.
@@ -122,6 +123,7 @@ pub async fn page(
         }
         None => last_restore_view(&dashboard, &session, &status).await,
     };
+
     let refresh = view.is_moving.then_some(1);
     let frame = PageLayout { title: "Restore", tab: NavTab::Snapshots, session: &session, refresh };
     layout::page(&frame, Some(&status), &view.contents)
@@ -136,6 +138,7 @@ async fn plan_view(
     is_mistyped: bool,
 ) -> Result<RestoreView, ErrorReport> {
     let now = clock::unix_seconds(clock::now());
+
     if let Some(action) = dashboard.actions.last()
         && let ActionKind::Plan(planned) = &action.what
     {
@@ -156,6 +159,7 @@ async fn plan_view(
             Some(_) => {}
         }
     }
+
     let started = async {
         let RestoreSource { coordinator, request, point } =
             find_restore_source(dashboard, status, &inputs.subject).await?;
@@ -171,6 +175,7 @@ async fn plan_view(
         dashboard.actions.start(ActionKind::Plan(inputs.clone()), &coordinator, endpoints::RESTORE, request, planned)
     };
     started.await.map_err(|refusal| refusal.to_report())?;
+
     let action = dashboard.actions.last().ok_or_else(|| ErrorReport::of(&RestoreActionError::Forgotten))?;
     Ok(RestoreView::with_refresh(restore_plan::dry_run_progress(&action, &inputs.subject)))
 }
@@ -274,14 +279,17 @@ async fn started_restore_view(
 ) -> Result<RestoreView, ErrorReport> {
     // Ignore errors, because the coordinator does not respond while it restarts.
     let outcome = action.target.get(endpoints::RESTORE_OUTCOME, REQUEST_TIMEOUT).await.unwrap_or_default();
+
     let plan = match &action.end {
         Some(Err(report)) => return Err(report.clone()),
         Some(Ok(ActionOutcome::Started(plan))) => plan,
         _ => return Ok(RestoreView::with_refresh(restore_progress::render_running(session, action, &outcome))),
     };
+
     if outcome.operation.is_some() && outcome.operation != plan.operation {
         return Err(ErrorReport::of(&RestoreActionError::Forgotten));
     }
+
     match outcome.decision {
         Some(RestoreDecision::RollBack) => {
             Err(outcome.failure.unwrap_or_else(|| ErrorReport::of(&RestoreActionError::RolledBack)))

@@ -77,13 +77,15 @@ pub fn dry_run_progress(action: &DashboardAction, subject: &RestoreSubject) -> M
 
 /// Renders a failed dry run or restore, with the ways to continue.
 pub fn render_failure(status: &ServerStatus, inputs: &PlanInputs, report: &ErrorReport) -> Markup {
-    let (subject, value) = (&inputs.subject, &inputs.subject.argument());
+    let subject = &inputs.subject;
+    let value = &inputs.subject.argument();
     let command = match inputs.subject {
         RestoreSubject::Undo(_) => format!("quorate etcd snapshot-restore --undo {}", quote(value)),
         _ => format!("quorate restore {}", quote(value)),
     };
     let others: Vec<&str> =
         status.servers.iter().filter(|server| !server.is_self).map(|server| server.node.as_str()).collect();
+
     html! {
         (layout::error_heading(report))
         section.stack id="retry" {
@@ -118,13 +120,15 @@ pub struct RestoreConfirmation<'a> {
 impl RestoreConfirmation<'_> {
     /// Renders the plan and the confirmation form.
     pub fn render(&self, session: &BrowserSession, status: &ServerStatus, now: u64) -> Markup {
-        let (plan, loss) = (self.plan, self.describe_lost_writes(status, now));
+        let plan = self.plan;
+        let loss = self.describe_lost_writes(status, now);
         let question = match &self.point.undone {
             Some(undone) => {
                 format!("Undo the restore from {} {}?", undo::format_start_time(undone, now), describe_scope(plan))
             }
             None => format!("Restore {} {}?", self.inputs.subject.name(), describe_scope(plan)),
         };
+
         html! {
             @if self.is_mistyped {
                 section.answer.attention id="refused" role="alert" { h2.marked.attention { "The confirmation did not match, so nothing was changed." } }
@@ -188,12 +192,14 @@ impl RestoreConfirmation<'_> {
     }
 
     fn render_form(&self, session: &BrowserSession) -> Markup {
-        let (plan, subject) = (self.plan, &self.inputs.subject);
+        let plan = self.plan;
+        let subject = &self.inputs.subject;
         let (act, verb, back) = match subject {
             RestoreSubject::Snapshot(name) => ("restore", "Restore", link("snapshot", "name", name)),
             RestoreSubject::Moment { name, .. } => ("restore", "Restore", link("timeline", "at", name)),
             RestoreSubject::Undo(_) => ("undo", "Undo the restore", "snapshots".to_owned()),
         };
+
         html! {
             form.stack id="confirm" method="post" action="restore" data-restarts {
                 (layout::csrf_field(session))

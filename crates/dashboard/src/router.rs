@@ -42,6 +42,7 @@ pub fn router(dashboard: &Arc<DashboardContext>) -> Router {
         .route(&at("sign-out"), post(sign_out))
         .route(&at("{*other}"), any(overview::not_found))
         .route_layer(from_fn_with_state(dashboard.sessions.clone(), sessions::require_session));
+
     Router::new()
         .route(&at("style.css"), get(|| async { static_file("text/css", STYLE) }))
         .route(&at("page.js"), get(|| async { static_file("text/javascript", SCRIPT) }))

@@ -97,6 +97,7 @@ fn render_heading(
         let title = "Scheduled snapshots are turned off.";
         return html! { section.answer.attention id="answer" { (layout::page_heading("attention", title)) p { "You can only restore snapshots that you take manually." } } };
     }
+
     let schedule = saved_value(settings, &options::ETCD_SNAPSHOT_SCHEDULE_CRON).unwrap_or_default();
     let when = match interval_hours(schedule) {
         Some(1) => "every hour".to_owned(),
@@ -109,9 +110,11 @@ fn render_heading(
         (true, false) => "on each server and in S3",
         _ => "on each server",
     };
+
     let next = status.snapshots.next.as_deref().and_then(parse_time);
     let policy = saved_value(settings, &options::ETCD_SNAPSHOT_RETENTION_POLICY).unwrap_or_default();
     let kept = retention_summary(saved_value(settings, &options::ETCD_SNAPSHOT_RETENTION).unwrap_or_default(), policy);
+
     let promise = format!("Snapshots are taken {when} and stored {place}.");
     let (class, title) = match uploads {
         _ if !issues.is_empty() => ("attention", "Backups are failing."),
@@ -122,6 +125,7 @@ fn render_heading(
         _ if has_unsaved => ("", promise.as_str()),
         _ => ("good", promise.as_str()),
     };
+
     html! {
         section.answer.(class) id="answer" {
             (layout::page_heading(class, title))
@@ -161,6 +165,7 @@ impl NotSaved {
                 ..report.clone()
             })
         };
+
         match self {
             Self::Refused(report) => html! { section.stack id="refused" role="alert" { (refusal(report)) } },
             Self::Checked(checked) => render_bucket_check(checked, &clean),
@@ -256,9 +261,11 @@ async fn check_or_save(
     let check = async |request: S3CheckRequest| {
         dashboard.target.stream(endpoints::CHECK_BUCKET, &request, CHECK_TIMEOUT, |_, _, _| {}).await
     };
+
     if form.get("act") == Some("check") {
         return Ok(Some(NotSaved::Checked(check(submitted.bucket_check_request()).await?)));
     }
+
     let is_forced = form.get("act") == Some("save-anyway");
     if submitted.needs_bucket_check() && !is_forced {
         // Validate the values first, so that the page does not offer "Save anyway" for settings that can never be
@@ -270,12 +277,14 @@ async fn check_or_save(
             return Ok(Some(NotSaved::CheckFailed(checked)));
         }
     }
+
     settings::save(&dashboard.target, &submitted.all, form.get("servers") == Some("all")).await?;
     if is_forced && submitted.enables_uploads() {
         // The server reports a failed check of its own settings in its status, so no page is green until an upload
         // works.
         let _ = check(S3CheckRequest { s3: BTreeMap::new(), unset: Vec::new() }).await;
     }
+
     Ok(None)
 }
 

@@ -247,11 +247,13 @@ impl SessionManager {
         let AdmissionMethod::SignIn(sign_in) = &self.entry else {
             return forbidden_page("You are not signed in.", "Open the link that quorate dashboard printed.");
         };
+
         let again = |why| (StatusCode::FORBIDDEN, sign_in.page(why)).into_response();
-        let given = form.and_then(|form| form.get(SECRET_FIELD)).filter(|_| !is_foreign);
+        let given = if is_foreign { None } else { form.and_then(|form| form.get(SECRET_FIELD)) };
         let (Some(given), Some(client)) = (given, head.extensions.get::<Arc<RemoteSession>>()) else {
             return again(None);
         };
+
         match sign_in.check(client, given).await.map(|shown| BrowserSession::new(Some(shown))) {
             Ok(Ok(session)) => {
                 tracing::info!(
@@ -275,7 +277,9 @@ impl SessionManager {
     /// redirect, because a browser that came from another site would not send the `SameSite` cookie after a redirect.
     fn set_cookie_and_forward(&self, session: &BrowserSession, head: &request::Parts) -> Response {
         let is_secure = if matches!(self.entry, AdmissionMethod::SignIn(_)) { "; Secure" } else { "" };
-        let (name, value, base) = (&self.known.cookie, session.cookie.reveal(), self.base);
+        let name = &self.known.cookie;
+        let value = session.cookie.reveal();
+        let base = self.base;
         let cookie = format!("{name}={value}; Path={base}/; HttpOnly; SameSite=Strict{is_secure}");
         let page = Some(page_name(head)).filter(|page| *page != SIGN_OUT_PAGE).unwrap_or_default();
         ([(SET_COOKIE, cookie)], document::forwarding_page(&format!("./{page}"))).into_response()
@@ -317,6 +321,7 @@ pub async fn require_session(State(sessions): State<Arc<SessionManager>>, reques
             "Open the localhost link that quorate dashboard printed.",
         );
     }
+
     let is_foreign = is_cross_origin(&head.headers, host);
     let query = RequestParams::parse(head.uri.query().unwrap_or_default().as_bytes());
     let form = if head.method == Method::POST {
@@ -334,6 +339,7 @@ pub async fn require_session(State(sessions): State<Arc<SessionManager>>, reques
     } else {
         None
     };
+
     let session = sessions.find_valid_session(&head.headers).await;
     if let (AdmissionMethod::Key(_), Some(key)) = (&sessions.entry, query.get(KEY_PARAMETER)) {
         let Some(welcomed) = sessions.redeem_key(key).or(session) else {
@@ -344,6 +350,7 @@ pub async fn require_session(State(sessions): State<Arc<SessionManager>>, reques
         };
         return sessions.set_cookie_and_forward(&welcomed, &head);
     }
+
     let Some(session) = session else { return sessions.handle_without_session(&head, form.as_ref(), is_foreign).await };
     let is_change = form.is_some() && page_name(&head) != SIGN_OUT_PAGE;
     if let Some(form) = form {
@@ -358,12 +365,14 @@ pub async fn require_session(State(sessions): State<Arc<SessionManager>>, reques
     } else {
         head.extensions.insert(query);
     }
+
     if session.is_read_only() && (is_change || OPERATOR_ONLY_PAGES.contains(&page_name(&head))) {
         return forbidden_page(
             "This session is read-only.",
             "For full access, sign out and then sign in with the token.",
         );
     }
+
     if let Some(session) = head.extensions.get::<Arc<RemoteSession>>() {
         session.mark_as_browser();
     }

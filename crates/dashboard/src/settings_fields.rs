@@ -69,7 +69,9 @@ impl SettingsFields<'_> {
     /// Renders the field for an option. It is read-only if another source overrides the option.
     fn render_field(&self, spec: &OptionSpec, note: &str, class: &str, unit: &str) -> Markup {
         let setting = self.setting(spec);
-        let (name, note_id) = (spec.name, format!("{}-note", spec.name));
+        let name = spec.name;
+        let note_id = format!("{}-note", spec.name);
+
         let is_entered = self.unsaved.is_some_and(|unsaved| unsaved.write_only.contains_key(name));
         let (value, placeholder) = match self.displayed_value(name, self.saved_value(spec)) {
             _ if is_entered => ("", "entered, not saved yet"),
@@ -85,6 +87,7 @@ impl SettingsFields<'_> {
             "short" => "number",
             _ => "text",
         };
+
         html! {
             div.field {
                 label for=(name) { (settings_form::label(name).unwrap_or(name)) }
@@ -120,6 +123,7 @@ impl SettingsFields<'_> {
             .is_empty();
         let is_cron = self.displayed_value("when", if saved_hours.is_empty() { "cron" } else { "hours" }) == "cron";
         let next = status.snapshots.next.as_deref().and_then(parse_time);
+
         html! {
             fieldset {
                 legend { "Schedule" }
@@ -170,9 +174,11 @@ impl SettingsFields<'_> {
             _ => "local",
         };
         let chosen = self.displayed_value("target", saved);
+
         let ca = &options::ETCD_S3_ENDPOINT_CA;
         let ca_file = Some(self.saved_value(ca)).filter(|text| s3::is_path(ca.name, text));
         let ca_file = ca_file.map_or_else(String::new, |path| format!(" It is currently read from {path}."));
+
         html! {
             fieldset {
                 legend { "Storage" }

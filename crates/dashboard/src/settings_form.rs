@@ -178,14 +178,17 @@ impl SubmittedSettings {
             let value = form.get(spec.name);
             submitted.set(spec, value, value != saved_value(current, spec));
         }
+
         // An empty field would silently mean the default, which may prune snapshots.
         let retention = &options::ETCD_SNAPSHOT_RETENTION;
         if form.get(retention.name).is_none() && saved_value(current, retention).is_some() {
             return Err(FormError::Empty("Keep"));
         }
+
         let saved_schedule = saved_value(current, &options::ETCD_SNAPSHOT_SCHEDULE_CRON).unwrap_or_default();
         let schedule = submitted_schedule(form, saved_schedule)?;
         submitted.set(&options::ETCD_SNAPSHOT_SCHEDULE_CRON, Some(&schedule), schedule != saved_schedule);
+
         let target = form.get("target");
         for (spec, on) in [
             (&options::ETCD_DISABLE_SNAPSHOTS, form.get("enabled").is_none()),
@@ -196,6 +199,7 @@ impl SubmittedSettings {
             let is_shown = *spec != options::ETCD_S3_ONLY || submitted.enables_uploads();
             submitted.set(spec, Some(&on.to_string()), is_shown && on != is_on(current, spec));
         }
+
         for spec in WRITE_ONLY_OPTIONS {
             let is_removed = form.get(if spec.secret { REMOVE_KEYS_FIELD } else { REMOVE_CA_FIELD }).is_some();
             match write_only.get(spec.name).map(Secret::reveal) {
@@ -206,11 +210,13 @@ impl SubmittedSettings {
                 None => {}
             }
         }
+
         for name in &submitted.changed {
             if let Some(source_name) = current.options.get(*name).and_then(|setting| setting.overridden_by.clone()) {
                 return Err(FormError::Overridden { label: label(name).unwrap_or(name), source_name });
             }
         }
+
         Ok(submitted)
     }
 

@@ -93,6 +93,7 @@ impl SignIn {
         });
         let has_password = self.password_file.is_some();
         let name = if has_password { "Token or password" } else { "Token" };
+
         document(
             "Sign in",
             &html! {

@@ -71,10 +71,12 @@ async fn render_page(
         Ok(found) => found,
         Err(error) => return layout::unavailable_page(session, NavTab::Snapshots, &error),
     };
+
     let now = clock::unix_seconds(clock::now());
     let name = asked.get("name").unwrap_or_default();
     let (others, row): (Vec<InventoryEntry>, Vec<InventoryEntry>) =
         found.rows.into_iter().filter(|row| !row.is_namesake).partition(|row| row.name != name);
+
     if let (Some(row), Some(_)) = (row.first(), asked.get("look")) {
         let request =
             ContentsRequest { name: name.to_owned(), with: asked.get("with").map(str::to_owned), top: MAX_PREFIXES };
@@ -83,6 +85,7 @@ async fn render_page(
             Err(error) => more.refused = Some(error.to_report()),
         }
     }
+
     let (code, contents) = match row.first() {
         Some(row) => {
             let deletion = asked.get(CONFIRM_PARAMETER).and_then(DeletionScope::from_button_value);
@@ -94,6 +97,7 @@ async fn render_page(
             html! { section.answer id="answer" { h1 { "There is no snapshot with this name." } p { span.mono { (name) } } p { a href="snapshots" { "Show all snapshots" } } } },
         ),
     };
+
     let title = if name.is_empty() { "Snapshot" } else { name };
     let frame = PageLayout { title, tab: NavTab::Snapshots, session, refresh: None };
     (code, layout::page(&frame, Some(&status), &contents)).into_response()
@@ -161,6 +165,7 @@ fn render_details(
     let act = |act: &str, words: &str, class: &str, is_disabled: bool| {
         html! { button name="act" value=(act) class=[(!class.is_empty()).then_some(class)] disabled[is_disabled || session.is_read_only()] { (words) } }
     };
+
     html! {
         section.answer.(class) id="answer" {
             (layout::page_heading(class, title))
@@ -230,6 +235,7 @@ fn render_contents(
     let differences = contents.and_then(|contents| contents.differences.as_ref());
     let with = differences.map(|found| found.with.as_str());
     let keys = |number: u64| spell_count(usize::try_from(number).unwrap_or(usize::MAX), "key");
+
     html! {
         h2 { "Contents" }
         form.filter action="snapshot" {
@@ -288,6 +294,7 @@ pub async fn download(
             server.file(endpoints::SNAPSHOT_FILE, &SnapshotFileRequest { name: name.into() }).await?,
         ))
     };
+
     let refused = match Box::pin(found).await {
         Ok(Some(file)) => {
             let attachment = format!("attachment; filename=\"{}\"", name.replace(['"', '\\'], ""));
@@ -298,6 +305,7 @@ pub async fn download(
         Ok(None) => None,
         Err(error) => Some(error.to_report()),
     };
+
     render_page(&dashboard, &session, &asked, PageExtras { refused, contents: None }).await
 }
 
@@ -328,6 +336,7 @@ fn render_facts(row: &InventoryEntry) -> Markup {
     } else {
         format!("compressed with {}", manifest.compression)
     };
+
     html! {
         dl.pairs {
             dt { "Location" }
@@ -367,10 +376,12 @@ async fn apply_change(
     session: &BrowserSession,
     form: &RequestParams,
 ) -> Result<String, AppError> {
-    let (name, act) = (form.get("name").unwrap_or_default(), form.get("act").unwrap_or_default());
+    let name = form.get("name").unwrap_or_default();
+    let act = form.get("act").unwrap_or_default();
     let page = link("snapshot", "name", name);
     let CatalogWithStatus { status, catalog: found } = catalog::collect_with_status(dashboard).await?;
     let Some(row) = found.named(name) else { return Ok(page) };
+
     if let Some(scope) = DeletionScope::from_button_value(act) {
         if !scope.is_confirmed(row, form) {
             return Ok(format!("{page}&{CONFIRM_PARAMETER}={}", scope.button_value()));
@@ -378,6 +389,7 @@ async fn apply_change(
         session.leave_notice(scope.delete(dashboard, &status, row).await?);
         return Ok("snapshots".to_owned());
     }
+
     match act {
         "hold" | "release" => {
             let request = HoldSnapshotsRequest {
@@ -403,5 +415,6 @@ async fn apply_change(
         }
         _ => {}
     }
+
     Ok(page)
 }

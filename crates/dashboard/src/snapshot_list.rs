@@ -81,6 +81,7 @@ fn heading_with_hint(rows: &[InventoryEntry]) -> (&'static str, String, String) 
     let all = format!("{} snapshots", with_thousands_separators(rows.len() as u64));
     let is_are = |count: usize| if count == 1 { "is" } else { "are" };
     let has_have = |count: usize| if count == 1 { "has" } else { "have" };
+
     for (status, what) in [
         (SnapshotStatus::Corrupt, "corrupt"),
         (SnapshotStatus::Unreadable, "unreadable"),
@@ -99,6 +100,7 @@ fn heading_with_hint(rows: &[InventoryEntry]) -> (&'static str, String, String) 
             return ("attention", title, "Take a new snapshot, then delete any damaged snapshots.".into());
         }
     }
+
     let damaged = rows.iter().filter(|row| row.damaged_copies().next().is_some()).count();
     if damaged > 0 {
         let copies = if damaged == 1 { "a damaged copy" } else { "damaged copies" };
@@ -113,6 +115,7 @@ fn heading_with_hint(rows: &[InventoryEntry]) -> (&'static str, String, String) 
         };
         return ("attention", title, "Open the snapshot to delete only the damaged copy.".into());
     }
+
     let unverified = rows.len() - of(SnapshotStatus::Good);
     match (rows.len(), unverified) {
         (0, _) => ("attention", "There are no snapshots yet.".into(), "Take your first snapshot below.".into()),
@@ -177,6 +180,7 @@ async fn render_page(
         Ok(found) => found,
         Err(error) => return layout::unavailable_page(session, NavTab::Snapshots, &error),
     };
+
     let now = clock::unix_seconds(clock::now());
     let is_running = action.as_ref().is_some_and(DashboardAction::is_running);
     let servers = dashboard.answering_servers(&status).await;
@@ -188,6 +192,7 @@ async fn render_page(
         }
         answer => answer,
     };
+
     let contents = html! {
         section.answer.(class) id="answer" {
             (layout::page_heading(class, &title))
@@ -214,6 +219,7 @@ async fn render_page(
             }
         }
     };
+
     let frame = PageLayout {
         title: "Snapshots",
         tab: NavTab::Snapshots,
@@ -227,6 +233,7 @@ async fn render_page(
 fn render_last_save(action: &DashboardAction, rows: &[InventoryEntry]) -> Markup {
     let listed = |name: &str| rows.iter().find(|row| row.name == name);
     let is_uploaded = |name: &str| listed(name).is_some_and(|row| row.copies.iter().any(SnapshotCopy::is_in_s3));
+
     match &action.end {
         None => action.render_progress("Snapshot"),
         Some(Ok(ActionOutcome::Saved(saved))) if listed(&saved.manifest.name).is_none() => Markup::default(),
@@ -274,7 +281,9 @@ fn render_server_save(saved: &ServerSaveResult) -> Markup {
 }
 
 fn save_form(session: &BrowserSession, status: &ServerStatus) -> Markup {
-    let (node, has_s3, has_others) = (&status.node, status.snapshots.s3.is_some(), status.servers.len() > 1);
+    let node = &status.node;
+    let has_s3 = status.snapshots.s3.is_some();
+    let has_others = status.servers.len() > 1;
     html! {
         form.filter method="post" action="snapshots" {
             (layout::csrf_field(session))
@@ -331,8 +340,10 @@ fn render_table(rows: &[&InventoryEntry], asked: &RequestParams, now: u64) -> Ma
     if rows.is_empty() {
         return html! { p { "No snapshots found." } };
     }
+
     let first = asked.get("from").and_then(|from| from.parse::<usize>().ok()).unwrap_or(1).clamp(1, rows.len());
     let last = rows.len().min(first + ROWS_PER_PAGE - 1);
+
     html! {
         div.scroll role="region" aria-label="Snapshots" tabindex="0" {
             table {
@@ -362,6 +373,7 @@ fn render_row(row: &InventoryEntry, now: u64) -> Markup {
     let mut places: Vec<&str> = row.copies.iter().map(SnapshotCopy::place).collect();
     places.sort_by_key(|place| (*place == BUCKET_LABEL, *place));
     let is_restorable = severity(&row.status) < DAMAGED_SEVERITY;
+
     html! {
         tr {
             th.name.mono scope="row" {
@@ -399,7 +411,9 @@ pub async fn save(
 ) -> Response {
     let name = form.get("name").map(str::trim).filter(|name| !name.is_empty()).unwrap_or(ON_DEMAND).to_owned();
     let mut s3 = BTreeMap::new();
-    let (actions, server) = (&dashboard.actions, &dashboard.target);
+    let actions = &dashboard.actions;
+    let server = &dashboard.target;
+
     let ordered = if form.get("target") == Some("all") {
         actions.start(
             ActionKind::Save,
@@ -416,6 +430,7 @@ pub async fn save(
         let saved = |saved: SaveSnapshotResponse| ActionOutcome::Saved(Box::new(saved));
         actions.start(ActionKind::Save, server, endpoints::SAVE_SNAPSHOT, request, saved)
     };
+
     match ordered {
         Ok(()) => Redirect::to("snapshots#now").into_response(),
         Err(refusal) => {

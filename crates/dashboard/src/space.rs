@@ -56,6 +56,7 @@ async fn render_page(
         let frame = PageLayout { title: "Space", tab: NavTab::Nowhere, session, refresh: None };
         return layout::page(&frame, Some(&status), &super::external::space_help());
     }
+
     let action = dashboard.actions.last().filter(|action| action.what == ActionKind::Free);
     let rolling = match &action {
         Some(DashboardAction { end: Some(Ok(ActionOutcome::Rolling)), .. }) => {
@@ -66,6 +67,7 @@ async fn render_page(
     let is_over = |status: &RollingStatus| status.steps.iter().all(|step| step.state.is_some_and(StepState::is_over));
     let is_running =
         action.as_ref().is_some_and(DashboardAction::is_running) || rolling.as_ref().is_some_and(|one| !is_over(one));
+
     let request = SpaceRequest { top: MAX_PREFIXES };
     // This is skipped while an action runs, because etcd does not respond during defragmentation.
     let measured = async {
@@ -81,10 +83,12 @@ async fn render_page(
         Ok(report) => (Some(report), String::new()),
         Err(why) => (None, why),
     };
+
     if is_confirming && !is_running {
         let frame = PageLayout { title: "Compact and defragment", tab: NavTab::Space, session, refresh: None };
         return layout::page(&frame, Some(&status), &render_confirmation(session, &status, report.as_ref()));
     }
+
     let contents = html! {
         (render_heading(&status, report.as_ref()))
         @if let Some(report) = &report { section.stack id="bar" { (render_usage_bar(report)) } }
@@ -99,6 +103,7 @@ async fn render_page(
             @if !why.is_empty() { section.stack { h2 { "Usage by prefix" } p { "Not measured: " (why) } } }
         }
     };
+
     let refresh = Some(if is_running { 1 } else { 60 });
     layout::page(&PageLayout { title: "Space", tab: NavTab::Space, session, refresh }, Some(&status), &contents)
 }
@@ -106,6 +111,7 @@ async fn render_page(
 /// Renders the confirmation form, which shows what a compaction will discard.
 fn render_confirmation(session: &BrowserSession, status: &ServerStatus, report: Option<&SpaceReport>) -> Markup {
     let revision = report.map(|report| report.revision).or(status.member.as_ref().map(|member| member.revision));
+
     html! {
         section.answer.attention id="answer" {
             (layout::page_heading("attention", "Discard the history of all keys?"))
@@ -135,8 +141,11 @@ fn render_heading(status: &ServerStatus, report: Option<&SpaceReport>) -> Markup
     let Some(member) = &status.member else {
         return html! { section.answer.attention id="answer" { (layout::page_heading("attention", "The size is unknown, because this server is not serving.")) } };
     };
-    let (size, in_use) = (member.db_size.unsigned_abs(), member.db_in_use.unsigned_abs());
+
+    let size = member.db_size.unsigned_abs();
+    let in_use = member.db_in_use.unsigned_abs();
     let (size, in_use) = report.map_or((size, in_use), |report| (report.size, report.in_use));
+
     let share = (size * 100).checked_div(member.db_quota);
     let (class, title) = match share {
         Some(share)
@@ -153,6 +162,7 @@ fn render_heading(status: &ServerStatus, report: Option<&SpaceReport>) -> Markup
         Some(share) => ("good", format!("There is enough space: the database uses {share}% of its quota.")),
         None => ("good", "The database has no quota.".to_owned()),
     };
+
     let history = report.map_or(0, SpaceReport::history_bytes);
     let free = size.saturating_sub(in_use) + history;
     html! {
@@ -179,6 +189,7 @@ fn render_usage_bar(report: &SpaceReport) -> Markup {
     let keys = report.key_bytes + report.own_key_bytes;
     let history = report.bytes.saturating_sub(keys);
     let free = report.size.saturating_sub(report.in_use);
+
     // The parts add up to less than the file size, because pages have overhead beyond their records.
     let all = report.quota.max(report.size).max(1);
     let width = |bytes: u64| format!("{:.2}", bytes as f64 * 100.0 / all as f64);
@@ -192,6 +203,7 @@ fn render_usage_bar(report: &SpaceReport) -> Markup {
     let fact = |class: &str, name: &str, value: u64, more: &str| {
         html! { div { dt { i.key.(class) {} (name) } dd { (format_bytes(value)) } dd { (more) } } }
     };
+
     html! {
         svg.bar.tall viewBox="0 0 100 1" preserveAspectRatio="none" role="img" aria-label=(said) {
             rect x="0" width=(width(keys)) height="1" {}
@@ -215,6 +227,7 @@ fn render_reclaim_form(session: &BrowserSession, status: &ServerStatus, report: 
         status.member.as_ref().map_or(0, |member| (member.db_size - member.db_in_use).max(0).unsigned_abs());
     let unused = report.map_or(of_status, |report| report.size.saturating_sub(report.in_use));
     let each = if servers > 1 { " on each server" } else { "" };
+
     html! {
         form method="post" action="space" {
             (layout::csrf_field(session))
@@ -303,8 +316,11 @@ pub async fn submit(
         (Some("defrag"), _) => false,
         _ => return Redirect::to("space").into_response(),
     };
+
     let has_others = dashboard.status().await.is_ok_and(|status| status.servers.len() > 1);
-    let (actions, target, alone) = (&dashboard.actions, &dashboard.target, DefragRequest { wait: true });
+    let actions = &dashboard.actions;
+    let target = &dashboard.target;
+    let alone = DefragRequest { wait: true };
     let ordered = if has_others {
         let act = if is_free { RollingAction::Free } else { RollingAction::Defrag };
         let request = RollingRequest { act, is_dry_run: false };
@@ -320,6 +336,7 @@ pub async fn submit(
             ActionOutcome::Reclaimed(done)
         })
     };
+
     match ordered {
         Ok(()) => Redirect::to("space").into_response(),
         Err(refusal) => render_page(&dashboard, &session, false, Some(refusal.to_report())).await,

@@ -56,6 +56,7 @@ pub async fn render_section(servers: &[AnsweringServer], now: u64) -> Markup {
     let statuses = servers.iter().map(|server| &server.status);
     let offline: Vec<Markup> =
         statuses.filter_map(|status| render_own_recovery(&status.node, &status.old_data, now)).collect();
+
     html! {
         @if !offers.is_empty() || !offline.is_empty() {
             section id="restores" {

@@ -52,7 +52,8 @@ impl Span {
 /// timeline lasts at least until `current_until_ms`, because it stays restorable while nothing changes.
 fn spans(windows: &[ArchiveWindow], current: Option<&Timeline>, current_until_ms: u64) -> Vec<Span> {
     let newest = windows.iter().rposition(|window| Some(&window.timeline) == current);
-    let (mut spans, mut gaps) = (Vec::new(), Vec::new());
+    let mut spans = Vec::new();
+    let mut gaps = Vec::new();
     for (index, window) in windows.iter().enumerate() {
         let class = if Some(&window.timeline) == current { "restorable" } else { "other" };
         let to_ms = if newest == Some(index) { window.to_ms.max(current_until_ms) } else { window.to_ms };
@@ -78,14 +79,15 @@ struct Band<'a> {
 
 impl Band<'_> {
     fn period_link(&self, from_ms: u64, length_ms: u64) -> String {
-        let (from_ms, to_ms) = (Some(from_ms), Some(from_ms + length_ms - 1));
-        TimelineQuery { from_ms, to_ms, ..self.query.filters_only() }.link("changes")
+        let to_ms = from_ms + length_ms - 1;
+        TimelineQuery { from_ms: Some(from_ms), to_ms: Some(to_ms), ..self.query.filters_only() }.link("changes")
     }
 
     fn render_hour(&self, hour_ms: u64, revisions: u64) -> Markup {
         let left = hour_ms % DAY_MS / MINUTE_MS;
         let height = (revisions.saturating_mul(BAR_HEIGHT) / self.peak.max(1)).clamp(2, BAR_HEIGHT);
-        let (start, count) = (to_utc(hour_ms).format("%-d %B, %H:%M UTC"), with_thousands_separators(revisions));
+        let start = to_utc(hour_ms).format("%-d %B, %H:%M UTC");
+        let count = with_thousands_separators(revisions);
         let label = format!("{start}: {count} {}", if revisions == 1 { "change" } else { "changes" });
         let period = self.query.from_ms.zip(self.query.to_ms);
         let is_selected = period.is_some_and(|(from_ms, to_ms)| (from_ms..=to_ms).contains(&hour_ms));
@@ -130,12 +132,14 @@ pub fn render(
     let oldest_day = day_of(starts.fold(now_ms, u64::min));
     let last_day = day_of(now_ms).saturating_sub(u64::from(query.weeks_back) * WEEK_MS).max(oldest_day);
     let first_day = last_day.saturating_sub(WEEK_MS - DAY_MS).max(oldest_day);
+
     let shown = found.hours.iter().filter(|hour| (first_day..last_day + DAY_MS).contains(&hour.from_ms));
     let hours: BTreeMap<u64, u64> = shown.map(|hour| (hour.from_ms, hour.revisions)).collect();
     let current_until_ms = if found.is_current { now_ms } else { 0 };
     let spans = spans(&found.windows, current_timeline(status, &found.windows), current_until_ms);
     let band = Band { peak: hours.values().copied().max().unwrap_or(0), hours, spans, query, has_links };
     let week_link = |weeks_back| TimelineQuery { weeks_back, ..query.clone() }.link("band");
+
     html! {
         section id="band" {
             div.head { h2 { "Changes per hour" } @if has_links { span.note { "Click a day or an hour to list its changes." } } }

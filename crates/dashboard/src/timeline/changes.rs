@@ -67,7 +67,9 @@ fn describe_moment(moment: &RestorableMoment) -> Markup {
 
 fn render_failure(failure: &ErrorReport, nearest: &[RestorableMoment], query: &TimelineQuery) -> Markup {
     // The links replace the next step, which names the same moments in the server's time zone.
-    let report = ErrorReport { next: failure.next.clone().filter(|_| nearest.is_empty()), ..failure.clone() };
+    let next = if nearest.is_empty() { failure.next.clone() } else { None };
+    let report = ErrorReport { next, ..failure.clone() };
+
     let pick = |moment: &RestorableMoment| TimelineQuery {
         at: Some(moment_name(&moment.timeline, moment.revision)),
         ..query.filters_only()
@@ -111,7 +113,7 @@ fn list_title(query: &TimelineQuery) -> String {
 
 /// Checks whether a gap overlaps the period that the list covers. The list is then no proof that nothing else changed.
 fn has_gap(found: &ArchiveSearchResponse, query: &TimelineQuery) -> bool {
-    let oldest_listed = found.changes.last().filter(|_| found.has_more).map(|change| change.time_ms);
+    let oldest_listed = if found.has_more { found.changes.last().map(|change| change.time_ms) } else { None };
     let from_ms = oldest_listed.or(query.from_ms).unwrap_or(0);
     let moment_ms = found.moment.as_ref().and_then(|moment| moment.time_ms);
     let to_ms = query.older_than.map(|older| older.time_ms).or(query.to_ms).or(moment_ms).unwrap_or(u64::MAX);
@@ -123,13 +125,16 @@ fn has_gap(found: &ArchiveSearchResponse, query: &TimelineQuery) -> bool {
 fn render_list(status: &ServerStatus, found: &ArchiveSearchResponse, query: &TimelineQuery) -> Markup {
     let current = status.archive.as_ref().and_then(|archive| archive.timeline.as_ref());
     let timeline_above = |index: usize| index.checked_sub(1).map(|above| &found.changes[above].timeline).or(current);
-    let older = found.changes.last().filter(|_| found.has_more).map(|oldest| TimelineQuery {
+
+    let continues_after = if found.has_more { found.changes.last() } else { None };
+    let older = continues_after.map(|oldest| TimelineQuery {
         // Pin the moment, because a relative time such as `-15m` would move between the pages.
         at: found.moment.as_ref().map(|moment| moment_name(&moment.timeline, moment.revision)),
         older_than: Some(ListPosition { time_ms: oldest.time_ms, revision: oldest.revision }),
         ..query.clone()
     });
     let has_timelines = found.windows.windows(2).any(|pair| pair[0].timeline != pair[1].timeline);
+
     html! {
         div.head { h2 { (list_title(query)) } span.note { "The archive does not record who made a change." } }
         @if has_gap(found, query) {
@@ -160,14 +165,18 @@ fn render_keys(keys: &ListedKeys) -> Markup {
 }
 
 fn render_change(change: &ListedRevision, shows_timeline: bool, is_external: bool) -> Markup {
-    let [before, after] = [change.revision - 1, change.revision].map(|at| moment_name(&change.timeline, at));
+    let before = moment_name(&change.timeline, change.revision - 1);
+    let after = moment_name(&change.timeline, change.revision);
+
     let deleted = change.keys.iter().find(|keys| keys.how == "deleted").map(|keys| keys.count);
-    let (has_deletion, revision) = (deleted.is_some(), (change.revision - 1).to_string());
+    let has_deletion = deleted.is_some();
+    let revision = (change.revision - 1).to_string();
     let copy = [("source", after.as_str()), ("prefix", &change.prefix), ("rev", &revision), ("deleted", "on")];
     let has_update = change.keys.iter().any(|keys| keys.how == "updated");
     let is_single = matches!(&change.keys[..], [keys] if keys.count == 1);
     let revert = [copy[0], copy[1], copy[2], ("revert", "on")];
     let can_repair = change.is_restorable && change.is_previous_restorable && !is_external;
+
     html! {
         li {
             div {

@@ -34,15 +34,18 @@ pub async fn page(
     Extension(session): Extension<BrowserSession>,
     Extension(params): Extension<RequestParams>,
 ) -> Response {
-    let (query, shows_keys) = (query::TimelineQuery::parse(&params), !session.is_read_only());
+    let query = query::TimelineQuery::parse(&params);
+    let shows_keys = !session.is_read_only();
     let request = if shows_keys { query.to_request() } else { ArchiveSearchRequest::default() };
     let found = dashboard.target.stream(endpoints::SEARCH_ARCHIVE, &request, STALL_TIMEOUT, |_, _, _| {});
     let found = found.await;
+
     // Read the status second, so that it includes the changes that the search has flushed.
     let status = match dashboard.status().await {
         Ok(status) => status,
         Err(error) => return layout::unavailable_page(&session, NavTab::Timeline, &error),
     };
+
     let now_ms = clock::unix_millis(clock::now());
     let contents = match &found {
         Err(error) => html! {
@@ -62,6 +65,7 @@ pub async fn page(
             }
         },
     };
+
     let frame = PageLayout { title: "Timeline", tab: NavTab::Timeline, session: &session, refresh: None };
     layout::page(&frame, Some(&status), &contents)
 }

@@ -31,8 +31,9 @@ impl TimelineQuery {
     /// Parses the query string. Only links set the numbers in it, so invalid numbers are ignored.
     pub fn parse(params: &RequestParams) -> Self {
         let at = params.get("at").map(str::to_owned);
-        let time = |name| params.get(name).and_then(|ms| ms.parse().ok()).filter(|_| at.is_none());
-        let (from_ms, to_ms) = (time("from"), time("to"));
+        let time = |name| if at.is_some() { None } else { params.get(name).and_then(|ms| ms.parse().ok()) };
+        let from_ms = time("from");
+        let to_ms = time("to");
         let older_than = params.get("older").and_then(|text| {
             let (time_ms, revision) = text.split_once('-')?;
             Some(ListPosition { time_ms: time_ms.parse().ok()?, revision: revision.parse().ok()? })

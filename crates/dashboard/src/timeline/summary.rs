@@ -78,7 +78,8 @@ fn describe_store(
     // The status is cached, so it can miss a gap that the search has just found.
     let stored = (oldest.first_revision + 1)..=store.revision;
     let found_gaps = windows.iter().skip(1).filter(|window| stored.contains(&window.first_revision)).count();
-    let (from, gaps) = (format_second(oldest.from_ms, now_ms), spell_count(store.gaps.max(found_gaps), "gap"));
+    let from = format_second(oldest.from_ms, now_ms);
+    let gaps = spell_count(store.gaps.max(found_gaps), "gap");
     format!("has the changes from {from} up to revision {} ({lag}{gaps})", store.revision)
 }
 
@@ -100,11 +101,13 @@ pub fn render_heading(status: &ServerStatus, found: &ArchiveSearchResponse, now_
             }
         };
     };
+
     let current = current_timeline(status, &found.windows);
     let (windows, others): (Vec<_>, Vec<_>) =
         found.windows.iter().partition(|window| Some(&window.timeline) == current);
     let (class, title) = heading(archive, &windows, found.is_current, now_ms);
     let class = if found.notes.is_empty() { class } else { "attention" };
+
     html! {
         section.answer.(class) id="answer" {
             (layout::page_heading(class, &title))
@@ -127,8 +130,10 @@ pub fn render_heading(status: &ServerStatus, found: &ArchiveSearchResponse, now_
 
 /// Renders the table of windows and gaps, newest first. It is also the text alternative to the band.
 pub fn render_windows(status: &ServerStatus, found: &ArchiveSearchResponse) -> Markup {
-    let (windows, current) = (&found.windows, current_timeline(status, &found.windows));
+    let windows = &found.windows;
+    let current = current_timeline(status, &found.windows);
     let time = |ms| html! { td.nowrap { (format_exact_time(ms)) } };
+
     html! {
         section id="windows" {
             div.head { h2 { "Restorable periods" } span.note { "A restore or a reset starts a new timeline." } }
