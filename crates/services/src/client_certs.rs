@@ -89,9 +89,12 @@ async fn renew_if_due(
     wanted: ClientCertificate,
     last: &mut ReportDeduplicator,
 ) -> ClientCertStatus {
-    let (data, certificate) = (context.data.clone(), wanted.certificate.clone());
+    let data = context.data.clone();
+    let certificate = wanted.certificate.clone();
     let provided = blocking(move || client_cert::provide(&data, &certificate, RenewalMode::WhenDue)).await;
-    let (name, dir) = (wanted.certificate.name, wanted.certificate.dir);
+
+    let name = wanted.certificate.name;
+    let dir = wanted.certificate.dir;
     let report = match provided {
         Ok(Ok(ProvisionedCert { not_after, why, closed })) => {
             last.clear();
@@ -104,6 +107,7 @@ async fn renew_if_due(
                     run_command("client-certificates", command, &[("PROGRAM", &name), ("DIRECTORY", &dir)], None).await;
                 }
             }
+
             let owner = wanted.certificate.owner.unwrap_or_default();
             let failure = closed.map(|closed| {
                 let next =
@@ -116,6 +120,7 @@ async fn renew_if_due(
         Ok(Err(error)) => ErrorReport::of(&error),
         Err(error) => ErrorReport::of(&error),
     };
+
     let next = match report.code {
         ErrorCode::ReadOnlyFileSystem if quorate_plan::command::is_read_only_for_service(&dir) => {
             let dir = dir.display();
@@ -128,11 +133,13 @@ async fn renew_if_due(
         }
         _ => report.next.clone(),
     };
+
     let report = ErrorReport { next: next.clone(), ..report };
     let message = in_one_line(&report.to_string());
     if last.is_new(&report) {
         log_failure!(error, report, program = name, "cannot issue or renew a client certificate; retrying later");
     }
+
     let not_after = client_cert::expiry(&dir);
     ClientCertStatus { name, not_after, failure: Some((message, next)) }
 }

@@ -65,7 +65,8 @@ impl UrlAdmission {
 
     /// Waits for a new check, and returns whether it passed. Concurrent callers share a check.
     pub async fn passes_new_check(&self) -> bool {
-        let (now, mut latest) = (clock::monotonic(), self.latest.subscribe());
+        let now = clock::monotonic();
+        let mut latest = self.latest.subscribe();
         self.check_now.notify_one();
         latest.wait_for(|check| check.started >= now).await.is_ok_and(|check| check.refusal.is_none())
     }
@@ -120,7 +121,8 @@ impl ClientUrlService {
     /// Creates the service. It refuses all clients until [`Self::run_checks`] is running.
     #[must_use]
     pub fn new(context: Arc<ServerContext>, restore: Arc<RestoreService>) -> Self {
-        let (password, open) = (UrlAdmission::new(ClientAccess::Password), UrlAdmission::new(ClientAccess::Open));
+        let password = UrlAdmission::new(ClientAccess::Password);
+        let open = UrlAdmission::new(ClientAccess::Open);
         Self { context, restore, password, open, over_limit: parking_lot::Mutex::default() }
     }
 
@@ -188,7 +190,8 @@ impl ClientUrlService {
 
     /// Keeps the decision for one kind of URL up to date. Never returns.
     pub async fn run_checks(&self, access: ClientAccess, socket: &ClientSocket) {
-        let (admission, context) = (self.admission(access), &self.context);
+        let admission = self.admission(access);
+        let context = &self.context;
         let mut child = context.child.clone();
         let mut root_setup = context.root_setup.subscribe();
         let mut probe = AuthProbe::default();

@@ -47,7 +47,8 @@ fn absent_servers(context: &ServerContext) -> Option<AbsentServers> {
     if context.external.is_some() || !context.binary.datastore.is_etcd() {
         return None;
     }
-    let (config, members) = (&context.config, context.facts().ok()?.member_list);
+    let config = &context.config;
+    let members = context.facts().ok()?.member_list;
     let present: Vec<_> = members.iter().filter_map(|member| context.directory.control_url(&member.id)).collect();
     let describe = |url: &ServerUrl| {
         let matches = match url {
@@ -74,12 +75,13 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     let health = state.context.health.borrow().clone();
     let history = state.snapshots.history();
     let storage = state.storage.borrow().clone();
+
     // etcd's last error message is relevant until etcd serves again, or until the exit is older than
     // `CRASH_LOOP_WINDOW`.
     let has_just_ended = child.exits.last().is_some_and(|at| at.elapsed() < CRASH_LOOP_WINDOW);
-    let last_words =
-        child.last_exit.as_deref().filter(|_| has_just_ended && !matches!(child.state, ChildState::Running(_)));
-    let last_words = last_words.and_then(disk_in_last_words);
+    let is_relevant = has_just_ended && !matches!(child.state, ChildState::Running(_));
+    let last_words = if is_relevant { child.last_exit.as_deref().and_then(disk_in_last_words) } else { None };
+
     let (mut not_serving, is_settling) = match why_not_serving(child.state, child.last_exit.as_deref(), &health) {
         (None, _) if state.client_urls.awaits_root_setup() => {
             (Some("authentication is being set up with root-password-file".into()), true)
@@ -89,6 +91,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         }
         found => found,
     };
+
     let is_slow =
         child.started.and_then(|at| clock::now().duration_since(at).ok()).is_some_and(|age| age > SLOW_START_THRESHOLD);
     if let (ChildState::Starting, EtcdHealth::Unhealthy(why), true) = (child.state, &health, is_slow) {
@@ -101,11 +104,16 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
                 .into(),
         );
     }
+
     let contents = state.disk_sampler.cached_breakdown(&storage, &state.context.data, &state.snapshots);
     let (data_contents, snapshot_contents) = contents.map(|found| (found.data, found.snapshots)).unzip();
-    let (uploads, s3) = (&state.snapshots.uploads, state.snapshots.settings().s3);
+
+    let uploads = &state.snapshots.uploads;
+    let s3 = state.snapshots.settings().s3;
     let wanted = uploads.active().into_iter().filter(|upload| upload.is_enabled(&s3));
     let upload = wanted.max_by_key(|upload| upload.failures);
+    let bucket_prune_failure = if s3.is_on { history.bucket_prune_failure } else { None };
+
     let is_external = state.context.external.is_some();
     let archive = state.snapshots.archive.facts(&state.snapshots.settings());
     let history_conflicts = state.snapshots.timelines.borrow().conflicts.clone();
@@ -146,7 +154,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         failed_drill: history.failed_drill,
         upload_failures: upload.as_ref().map_or(0, |upload| upload.failures),
         upload_failure: upload.and_then(|upload| upload.last_failure),
-        abandoned_upload: uploads.abandoned().filter(|_| s3.is_on),
+        abandoned_upload: if s3.is_on { uploads.abandoned() } else { None },
         failed_s3_check: uploads.failed_check(&s3),
         s3_unusable: state.disk_sampler.s3_unusable(),
         snapshots_unusable: history.unusable,
@@ -157,17 +165,17 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         encryption_mismatch: encryption_mismatch(state),
         snapshot_age: snapshot_age(state, history.last_good.as_ref()),
         snapshot_interval: snapshot_interval(state),
-        certificate: first_expiring_certificate(state).filter(|_| !is_external),
+        certificate: if is_external { None } else { first_expiring_certificate(state) },
         programs: failing_client_certs(state),
         refused_clients: log_line::refused_clients(),
         client_over_limit: state.client_urls.over_limit(),
-        prune_failure: history.local_prune_failure.or(history.bucket_prune_failure.filter(|_| s3.is_on)),
+        prune_failure: history.local_prune_failure.or(bucket_prune_failure),
         unserved_client_urls: state.client_urls.refusals(),
         data_contents,
         snapshot_contents,
         storage,
         kept: state.disk_sampler.retired_with_missing_writes(),
-        lost_certificate: state.disk_sampler.lost_certificate().filter(|_| !is_external),
+        lost_certificate: if is_external { None } else { state.disk_sampler.lost_certificate() },
         rescued,
         undecided_without: state.restore.unreachable_nodes(),
         separate_cluster,
@@ -193,7 +201,8 @@ fn unread_recipients(state: &ServerState) -> Option<String> {
 }
 
 fn is_backup_key_only_here(state: &ServerState) -> bool {
-    let (settings, context) = (state.snapshots.settings(), &state.context);
+    let settings = state.snapshots.settings();
+    let context = &state.context;
     settings.encryption.mode == EncryptionMode::Token
         && settings.encryption.recipients.is_empty()
         && settings.encryption.unread_recipients().is_none()
@@ -201,7 +210,8 @@ fn is_backup_key_only_here(state: &ServerState) -> bool {
 }
 
 fn encryption_mismatch(state: &ServerState) -> Option<EncryptionMismatch> {
-    let (own_mode, view) = (state.snapshots.settings().encryption.mode.word(), state.view.latest()?);
+    let own_mode = state.snapshots.settings().encryption.mode.word();
+    let view = state.view.latest()?;
     view.statuses.values().find_map(|status| {
         // Earlier versions of quorate report nothing, and never encrypt.
         let mode = status.encryption.as_ref().map_or(EncryptionMode::Off.word(), |theirs| &theirs.mode);
@@ -281,6 +291,7 @@ impl LoggedProblems {
             .partition(|logged| found.problems.iter().all(|problem| !problem.is_same(&logged.problem)));
         let (hidden, resolved): (Vec<_>, Vec<_>) =
             resolved.into_iter().partition(|logged| found.cannot_observe(logged.problem.code));
+
         for LoggedProblem { problem, is_reported, .. } in resolved {
             if is_reported {
                 events.send_problem_event(EventKind::ProblemEnded, &problem);
@@ -289,6 +300,7 @@ impl LoggedProblems {
                 tracing::info!(code = problem.code.name(), "problem resolved");
             }
         }
+
         self.0 = hidden;
         let event_after = faults::tunable("QUORATE_TEST_EVENT_MS", EVENT_DELAY);
         for problem in &found.problems {
@@ -300,10 +312,14 @@ impl LoggedProblems {
                 events.send_problem_event(EventKind::ProblemBegan, problem);
             }
             self.0.push(LoggedProblem { problem: problem.clone(), since, is_reported });
+
             if before.is_some() || problem.code == ErrorCode::EtcdNotServing {
                 continue;
             }
-            let (code, next, message) = (problem.code.name(), problem.next.as_deref().map(verbatim), &problem.message);
+
+            let code = problem.code.name();
+            let next = problem.next.as_deref().map(verbatim);
+            let message = &problem.message;
             if problem.condition == HealthCondition::Unhealthy {
                 tracing::error!(code, next, "{message}");
             } else {

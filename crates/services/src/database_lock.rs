@@ -105,7 +105,8 @@ impl DatabaseLock {
     /// Notes that `member` is compacting for at most `duration`, or has finished if that is zero. An open snapshot
     /// would make the file grow meanwhile.
     pub(crate) fn expect_compaction(&self, member: u64, duration: Duration) {
-        let (mut all, now) = (self.compactions.lock(), Instant::now());
+        let mut all = self.compactions.lock();
+        let now = Instant::now();
         all.retain(|_, period| period.end > now);
         // The local member may not have begun when the other member has finished.
         let rest = all.get(&member).map_or(Duration::ZERO, |period| period.start.elapsed() / 2);

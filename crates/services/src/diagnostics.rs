@@ -54,6 +54,7 @@ fn masked(spec: &OptionSpec, value: &str) -> String {
             | Encryption
             | Choice(_)
     );
+
     match value.split_once('=') {
         _ if spec.secret => MASK.to_owned(),
         _ if is_plain => value.to_owned(),

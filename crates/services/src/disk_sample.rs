@@ -172,13 +172,17 @@ impl DiskSampler {
         if !disks.filter_map(|disk| disk.usage).any(is_short) {
             return None;
         }
+
         let last = self.usage.last.lock().clone();
         let free = storage.data_disk.as_ref().and_then(|disk| disk.usage).map(|usage| usage.free);
         let has_changed =
             |then: &Option<u64>| free.zip(*then).is_some_and(|(now, then)| now.abs_diff(then) > MAX_CHANGE_BYTES);
         let is_old = last.as_ref().is_none_or(|(at, then, _)| at.elapsed() >= MEASURE_INTERVAL || has_changed(then));
+
         if is_old && !self.usage.is_looking.swap(true, Ordering::Relaxed) {
-            let (usage, data, dir) = (self.usage.clone(), data.clone(), service::dir(snapshots));
+            let usage = self.usage.clone();
+            let data = data.clone();
+            let dir = service::dir(snapshots);
             tokio::task::spawn_blocking(move || {
                 let found = measure_breakdown(&data, &dir);
                 *usage.last.lock() = Some((clock::monotonic(), free, found));
@@ -186,6 +190,7 @@ impl DiskSampler {
                 usage.measured.send_replace(());
             });
         }
+
         last.filter(|(_, then, _)| !has_changed(then)).map(|(.., contents)| contents)
     }
 }
@@ -228,6 +233,7 @@ fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config)
 pub fn measure_breakdown(data: &DataDir, snapshots: &Path) -> DiskBreakdown {
     let (kept, old): (Vec<RetiredData>, Vec<RetiredData>) =
         retired::list(data).into_iter().partition(|old| old.missing.is_some());
+
     let mut groups: BTreeMap<String, SnapshotGroup> = BTreeMap::new();
     for listed in list::list(snapshots).unwrap_or_default() {
         let base = listed.manifest.map(|manifest| manifest.base).unwrap_or_default();
@@ -235,11 +241,13 @@ pub fn measure_breakdown(data: &DataDir, snapshots: &Path) -> DiskBreakdown {
         group.count += 1;
         group.bytes += listed.size;
     }
+
     let mut of_snapshots = DiskContents { snapshots: groups.into_values().collect(), ..DiskContents::default() };
     if quorate_snapshot::share::check(snapshots).is_ok() {
         of_snapshots.mount = mount_of(snapshots);
         of_snapshots.archive = DirHandle::open(&snapshots.join(ARCHIVE_DIR)).map_or(0, |dir| dir.size());
     }
+
     let mount = mount_of(&data.storage());
     let point = |mount: &Option<MountedFileSystem>| mount.as_ref().map(|mount| mount.point.clone());
     let is_shared = point(&mount) == point(&of_snapshots.mount);
@@ -252,5 +260,6 @@ pub fn measure_breakdown(data: &DataDir, snapshots: &Path) -> DiskBreakdown {
         kept: kept.iter().map(|old| old.bytes).sum(),
         ..if is_shared { of_snapshots.clone() } else { DiskContents::default() }
     };
+
     DiskBreakdown { data: of_data, snapshots: of_snapshots }
 }

@@ -146,7 +146,8 @@ impl DisruptionService {
         let answer = answer(&own, &request.disruption);
         if answer == DisruptionAnswer::Allowed {
             known.unfinished = None;
-            let (node, id) = (request.disruption.node.clone(), request.id.clone());
+            let node = request.disruption.node.clone();
+            let id = request.id.clone();
             known.allowed = Some(GrantedDisruption { node, id, until: clock::monotonic() + GRANT_TTL });
         }
         answer
@@ -220,6 +221,7 @@ impl DisruptionService {
         if self.cluster.facts()?.members == 1 && !self.cluster.context.binary.datastore.is_shared() {
             return Ok(DisruptionPermit { service: self.clone(), renewal: None });
         }
+
         let begun = clock::monotonic();
         let mut fit = begun;
         loop {
@@ -232,6 +234,7 @@ impl DisruptionService {
                 }
                 Err(why) => why,
             };
+
             match why {
                 DisruptionDenied::Unfit(_) if wait && fit.elapsed() < UNFIT_TIMEOUT => {}
                 DisruptionDenied::Busy if wait && begun.elapsed() < BUSY_TIMEOUT => fit = clock::monotonic(),
@@ -257,16 +260,19 @@ impl DisruptionService {
         if self.is_withdrawn(operation.map(|operation| operation.id.as_str())) {
             return Ok(Err(DisruptionDenied::Stopped("not all servers are taking part".into())));
         }
+
         let begun = clock::monotonic();
         // Another member is being disrupted, so its etcd is expected not to respond. If that costs the quorum, the
         // local etcd does not respond either.
         if self.lock_state().allowed.is_some() {
             return Ok(Err(DisruptionDenied::Busy));
         }
+
         let mut view = match self.refreshed_members().await {
             Ok(seen) => seen,
             Err(failure) => return Ok(Err(self.busy_or_unfit(failure.to_report().message))),
         };
+
         if required == RequiredMembers::Serving {
             view.members.retain(|member| member.serves() && member.votes());
         } else if let Some(why) =
@@ -274,6 +280,7 @@ impl DisruptionService {
         {
             return Ok(Err(self.busy_or_unfit(why)));
         }
+
         let request = DisruptionRequest {
             node: self.node().to_owned(),
             leader: view.member(view.leader).map(|leader| leader.node.clone()),
@@ -281,12 +288,14 @@ impl DisruptionService {
         };
         let id = random_hex().map_err(quorate_base::error::system_error("generate random numbers"))?;
         let attempt = PermitRequest { id, request, others: self.other_launchers(&view.members) };
+
         let refused = self.request_grants(&attempt).await.into_iter().find_map(|answer| match answer {
             DisruptionAnswer::Allowed => None,
             DisruptionAnswer::Later => Some(DisruptionDenied::Busy),
             DisruptionAnswer::Unfit(why) => Some(DisruptionDenied::Unfit(why)),
             DisruptionAnswer::Stopped(why) => Some(DisruptionDenied::Stopped(why)),
         });
+
         let refused = refused.or_else(|| {
             let mut known = self.lock_state();
             // Check again, because the earliest grants may have expired, or another server may have been granted a
@@ -295,6 +304,7 @@ impl DisruptionService {
             known.is_disrupted |= is_free;
             (!is_free).then_some(DisruptionDenied::Busy)
         });
+
         match refused {
             None => Ok(Ok(attempt)),
             Some(why) => {

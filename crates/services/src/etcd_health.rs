@@ -130,13 +130,14 @@ impl HealthMonitor {
     ) -> (Self, watch::Receiver<EtcdHealth>) {
         let (health, seen) = watch::channel(EtcdHealth::Unknown);
         let is_shared = data.datastore().is_some_and(Datastore::is_shared);
-        let endpoint = config.shared.as_ref().filter(|_| is_shared).and_then(|shared| shared.endpoint().ok());
+        let endpoint = if is_shared { config.shared.as_ref().and_then(|shared| shared.endpoint().ok()) } else { None };
+
         let prober = Self {
             data: data.clone(),
             url: ListenAddresses::local_client_url(config),
             expected: ExpectedMember { name: member_name.to_owned(), peer_url: ListenAddresses::peer_url(config) },
             database: endpoint.map(Arc::new),
-            database_status_at: ListenAddresses::of(config).metrics.first().copied().filter(|_| is_shared),
+            database_status_at: if is_shared { ListenAddresses::of(config).metrics.first().copied() } else { None },
             child: handle.watch(),
             handle: handle.clone(),
             certificates: certificates.clone(),
@@ -172,6 +173,7 @@ impl HealthMonitor {
         let mut reminded = begun;
         let mut wait = MIN_POLL_INTERVAL;
         let mut client = None;
+
         loop {
             let (health, is_alive) = self.check(&mut client).await;
             let is_healthy = matches!(health, EtcdHealth::Healthy(_));
@@ -180,6 +182,7 @@ impl HealthMonitor {
                 EtcdHealth::Learner => Some(RaftRole::Learner),
                 EtcdHealth::Unknown | EtcdHealth::Unhealthy(_) | EtcdHealth::NoDatabase { .. } => None,
             };
+
             if let EtcdHealth::Unhealthy(why) | EtcdHealth::NoDatabase { why, .. } = &health {
                 if !is_alive {
                     return;
@@ -200,11 +203,13 @@ impl HealthMonitor {
                     HEALTHY_POLL_INTERVAL
                 };
             }
+
             // Publish the facts first, so that they are available when the supervisor reports etcd as running.
             self.publish(health);
             if let Some(role) = role {
                 self.handle.report_healthy(generation, role).await;
             }
+
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 // Reconnect with the new certificate. etcd rereads its certificate for every handshake, but the client
@@ -215,6 +220,7 @@ impl HealthMonitor {
                 () = self.defragmentation.check_now.notified() => {}
                 () = Self::wait_for_process_end(&mut self.child, generation) => return,
             }
+
             if is_healthy {
                 wait = MIN_POLL_INTERVAL;
                 reminded = clock::monotonic();
@@ -243,6 +249,7 @@ impl HealthMonitor {
                 }
             },
         };
+
         let state = self.child.borrow().state;
         match connected.check(&self.expected).await {
             Ok(facts) => match facts.alarms.iter().find_map(|alarm| alarm.strip_prefix(DATABASE_ERROR_PREFIX)) {

@@ -16,7 +16,8 @@ const NAME_PREFIX: &str = "exported/";
 
 /// Returns what this server has exported, except for the programs whose certificates it renews by itself.
 fn own(state: &ServerState) -> Vec<CertificateValidity> {
-    let (sample, renewed) = (state.disk_sampler.latest(), state.client_certs.statuses());
+    let sample = state.disk_sampler.latest();
+    let renewed = state.client_certs.statuses();
     let exported = sample.exported_certs.iter().filter(|one| renewed.iter().all(|other| other.name != one.name));
     exported
         .map(|one| CertificateValidity {
@@ -30,7 +31,8 @@ fn own(state: &ServerState) -> Vec<CertificateValidity> {
 /// Returns the certificate of each program that expires last. This server's superseded certificates are
 /// remembered, so that their warnings do not return while the other server is down.
 fn newest(state: &ServerState) -> BTreeMap<String, CertificateValidity> {
-    let (view, own) = (state.view.latest(), own(state));
+    let view = state.view.latest();
+    let own = own(state);
     let theirs = view.iter().flat_map(|view| view.statuses.values().flat_map(|status| status.certificates.clone()));
     let mut all: Vec<_> = theirs.filter(|one| one.name.starts_with(NAME_PREFIX)).collect();
     let mut superseded = state.superseded_certs.lock();

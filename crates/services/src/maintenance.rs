@@ -237,7 +237,8 @@ async fn wait_for_snapshots(
     scope: SnapshotScope,
     wait: bool,
 ) -> Result<(), MaintenanceError> {
-    let (context, begun) = (&service.context, clock::monotonic());
+    let context = &service.context;
+    let begun = clock::monotonic();
     loop {
         let node = if reclaim_readiness::has_open_snapshot(context, &service.lock).await {
             Some(context.config.node_name.clone())
@@ -336,17 +337,20 @@ async fn defragment_now(service: &MaintenanceService) -> Result<DefragResult, Ap
     let before = database_size(service).await?;
     let in_use = require_room(service, before.in_use).await?;
     let before = DbSize { in_use, ..before };
+
     let mut client = connect(service, defrag::retry_after(before.in_use)).await?;
     tracing::info!(
         size = format_bytes(before.file),
         in_use = format_bytes(before.in_use),
         "defragmenting; etcd cannot serve requests until it finishes"
     );
+
     let begun = clock::monotonic();
     let defragmenting = service.begin_defragmentation();
     let done = client.defragment().await;
     drop(defragmenting);
     done.map_err(failed("defragment its database"))?;
+
     let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     let after = client.size().await.map_err(failed("report the size of its database"))?;
     tracing::info!(
@@ -356,8 +360,10 @@ async fn defragment_now(service: &MaintenanceService) -> Result<DefragResult, Ap
         took_ms,
         "defragmented"
     );
+
     let quota = service.context.config.etcd.effective_quota();
     let is_disarmed = defrag::has_room(after.file, quota) && disarm_nospace_alarm(service, &mut client, &[]).await?;
+
     // Run a health check, so that the status shows the result.
     service.defragmentation.check_now.notify_one();
     let mut health = service.context.health.clone();
@@ -369,6 +375,7 @@ async fn defragment_now(service: &MaintenanceService) -> Result<DefragResult, Ap
         _ => false,
     };
     let _ = tokio::time::timeout(FINISH_TIMEOUT, health.wait_for(is_seen)).await;
+
     Ok(DefragResult { before, after, took_ms, quota, is_disarmed })
 }
 

@@ -88,7 +88,8 @@ impl EventHook {
         (code, condition, next): (Option<ErrorCode>, Option<HealthCondition>, Option<String>),
     ) {
         let Some(waiting) = &self.waiting else { return };
-        let (time, node) = (clock::rfc3339(clock::now()), self.node.clone());
+        let time = clock::rfc3339(clock::now());
+        let node = self.node.clone();
         if waiting.try_send(Event { kind, time, node, code, condition, message, next }).is_err() {
             tracing::warn!(?kind, "skipping on-event because too many events are queued");
         }
@@ -115,10 +116,12 @@ pub async fn run_command(option: &'static str, command: &str, variables: &[(&str
     let stdin = if input.is_some() { Stdio::piped() } else { Stdio::null() };
     shell.args(["-c", command]).stdin(stdin).stdout(Stdio::null()).stderr(Stdio::null());
     shell.envs(variables.iter().copied());
+
     let (mut child, _registered) = match spawn_registered(shell) {
         Ok(spawned) => spawned,
         Err(error) => return tracing::error!(%error, "cannot run {option}"),
     };
+
     let stdin = child.stdin.take();
     let running = async {
         if let (Some(mut stdin), Some(input)) = (stdin, input) {
@@ -127,6 +130,7 @@ pub async fn run_command(option: &'static str, command: &str, variables: &[(&str
         }
         child.wait().await
     };
+
     match tokio::time::timeout(COMMAND_TIMEOUT, running).await {
         Ok(Ok(status)) if status.success() => tracing::info!("{option} was run"),
         Ok(Ok(status)) => tracing::error!(%status, "{option} failed"),

@@ -105,7 +105,9 @@ pub(crate) async fn wait_for_compaction(context: &ServerContext, lock: &Database
 }
 
 async fn shortage(context: &ServerContext, database_size: u64) -> Option<ObstacleReason> {
-    let (data, quota, pid) = (context.data.clone(), context.quota(), context.child.borrow().pid);
+    let data = context.data.clone();
+    let quota = context.quota();
+    let pid = context.child.borrow().pid;
     let snapshot_count = context.config.etcd.argument("snapshot-count").and_then(|count| count.parse().ok());
     let measuring = blocking(move || MemberResources {
         quota,

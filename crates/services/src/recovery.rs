@@ -80,7 +80,8 @@ impl RecoveryService {
 
     /// Reads the configuration again, as a restart would.
     async fn config(&self) -> Result<Config, AppError> {
-        let (given, last) = (self.given.clone(), self.last_config.lock().clone());
+        let given = self.given.clone();
+        let last = self.last_config.lock().clone();
         let loaded = blocking(move || quorate_config::load(&given, &HostFacts::observe()).config).await?;
         Ok(loaded.ok().filter(|config| config.data_dir == last.data_dir).unwrap_or(last))
     }
@@ -97,13 +98,16 @@ impl RecoveryService {
         progress: ProgressReporter,
     ) -> Result<RecoveryReport, AppError> {
         let permit = self.slot.clone().try_acquire_owned().map_err(|_| HandoverError::Busy)?;
-        let (config, job) = (self.config().await?, CancelOnDrop(JobControl::default()));
+        let config = self.config().await?;
+        let job = CancelOnDrop(JobControl::default());
+
         let assessment = AssessRequest {
             access: request.access.clone(),
             is_quick: request.intent.is_planned(),
             ..AssessRequest::default()
         };
         check(&request, &offline::assess(&config, &assessment).await?.situation)?;
+
         let staged = self.staged.clone();
         if request.dry_run {
             let planned =
@@ -112,12 +116,14 @@ impl RecoveryService {
             staged.expire();
             return planned;
         }
+
         if request.action == RequestedRecovery::Rejoin {
             // Do not stop etcd for a rejoin that has no cluster to join.
             let trial = RecoverRequest { dry_run: true, ..request.clone() };
             offline::recover_as_requested(&config, &trial, RecoveryProcess::Server, &staged, &job.0, progress.clone())
                 .await?;
         }
+
         let (reply, replied) = oneshot::channel();
         let pending = PendingRecovery { request, job: job.0.clone(), progress, staged, reply, _permit: permit };
         self.queue.send(pending).await.map_err(|_| HandoverError::Stopped)?;

@@ -66,12 +66,14 @@ async fn save_rescue_snapshot(state: &Arc<ServerState>) -> Option<RescueSnapshot
             log_failure!(warn, failure.to_report(), "cannot stop etcd from accepting writes; new writes will be lost");
         }
     }
+
     let command = SaveCommand {
         labels: [("reason".to_owned(), "etcd's files vanished while it was running".to_owned())].into(),
         ..SaveCommand::automatic(NamePrefix::rescue(), "rescue")
     };
     // `save_and_queue` already logs failures, with the next step.
     let mut saved = save::save_and_queue(&state.snapshots, command.clone(), None).await;
+
     if saved.is_err() && state.snapshots.settings().dir.is_some() {
         // This may be the only copy of the data, so it must not depend on a share.
         let dir = state.context.data.snapshots();
@@ -79,6 +81,7 @@ async fn save_rescue_snapshot(state: &Arc<ServerState>) -> Option<RescueSnapshot
         let _ = blocking(move || durable::create_dir_all(&dir, PRIVATE_DIR_MODE)).await;
         saved = save::save_and_queue(&state.snapshots, command, None).await;
     }
+
     let SavedSnapshotFile { manifest, path } = saved.ok()?;
     let is_moved = {
         let settings = state.snapshots.settings();
@@ -86,6 +89,7 @@ async fn save_rescue_snapshot(state: &Arc<ServerState>) -> Option<RescueSnapshot
     };
     // Without a local copy, report only the name, which a restore looks up both locally and in S3.
     let place: PathBuf = if is_moved { manifest.name.clone().into() } else { path };
+
     tracing::warn!(snapshot = %place.display(), revision = manifest.revision, "saved a snapshot of the data whose files vanished");
     Some(RescueSnapshot { snapshot: place, revision: manifest.revision })
 }

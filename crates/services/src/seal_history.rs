@@ -60,15 +60,18 @@ impl SealHistory {
         let seal = context.seal.borrow().clone();
         let child_pid = context.child.borrow().pid;
         let inputs = SearchInputs { password: context.token.password(), seal, child_pid };
+
         let known = self.last.as_ref().filter(|(last, _)| *last == inputs).map(|(_, finding)| *finding);
         if let Some(finding @ (Finding::Safe | Finding::WeakToken)) = known {
             return Ok(finding);
         }
+
         let password = inputs.password.clone();
         if known.is_none() && blocking(move || PasswordStrength::of(&password).is_weak()).await? {
             self.last = Some((inputs, Finding::WeakToken));
             return Ok(Finding::WeakToken);
         }
+
         let mut client = match self.client.take() {
             Some(client) => client,
             None => context.etcd().await?,
@@ -81,6 +84,7 @@ impl SealHistory {
             }
             _ => search(&mut client, &inputs).await?,
         };
+
         // Keep the connection only while waiting for a compaction.
         self.client = matches!(finding, Finding::WeakSealAt(_)).then_some(client);
         self.last = Some((inputs, finding));
@@ -99,6 +103,7 @@ async fn search(client: &mut EtcdClient, inputs: &SearchInputs) -> Result<Findin
         if found.is_truncated {
             return Ok(Finding::WeakSealAt(found.revision));
         }
+
         for record in found.values.iter().filter_map(|value| BootstrapRecord::unverified(value)) {
             if record.has_strong_token || inputs.seal.as_deref() == Some(&record.seal) {
                 continue;
@@ -108,6 +113,7 @@ async fn search(client: &mut EtcdClient, inputs: &SearchInputs) -> Result<Findin
                 return Ok(Finding::WeakSealAt(found.revision));
             }
         }
+
         // quorate deletes all other records when it writes a record, so no record was added after the last write.
         let change = match (found.last_written, oldest_write) {
             (Some(written), _) => *oldest_write.insert(written),
@@ -122,6 +128,7 @@ async fn search(client: &mut EtcdClient, inputs: &SearchInputs) -> Result<Findin
                 found.revision
             }
         };
+
         revision = change - 1;
         if revision < 1 {
             return Ok(Finding::Safe);

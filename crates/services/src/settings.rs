@@ -74,7 +74,8 @@ pub struct SettingsService {
 impl SettingsService {
     #[must_use]
     pub fn new(controls: &LauncherControls, applied: LiveSettings<SnapshotConfig>) -> Self {
-        let (given, commands) = (controls.given.clone(), controls.commands.clone());
+        let given = controls.given.clone();
+        let commands = controls.commands.clone();
         Self { given, commands, applied, before: Mutex::default() }
     }
 
@@ -83,8 +84,8 @@ impl SettingsService {
     pub async fn show(&self, node: String) -> Result<BackupSettings, AppError> {
         let given = self.given.clone();
         let read = move || {
-            let (file, resolved) =
-                (dashboard_file::path(&given), quorate_config::load(&given, &HostFacts::observe()).resolved);
+            let file = dashboard_file::path(&given);
+            let resolved = quorate_config::load(&given, &HostFacts::observe()).resolved;
             let options = EDITABLE_OPTIONS
                 .iter()
                 .map(|spec| (spec.name.to_owned(), describe_setting(&resolved, spec, &file)))
@@ -106,7 +107,9 @@ impl SettingsService {
             SettingsCommand::Save(new) => (Some(new), false),
             SettingsCommand::Undo => (None, false),
         };
-        let (given, undone) = (self.given.clone(), before.clone());
+
+        let given = self.given.clone();
+        let undone = before.clone();
         let save = move || -> Result<(DashboardValues, SettingsResponse), AppError> {
             let path = dashboard_file::path(&given);
             let present = dashboard_file::read(&path).map_err(|problem| SettingsError::File(Box::new(problem)))?;
@@ -114,6 +117,7 @@ impl SettingsService {
                 Some(new) => merge_changes(&given, &path, &present, new)?,
                 None => undone.ok_or(SettingsError::Unchanged)?,
             };
+
             let text = drop_in_text(&wanted);
             let loaded = quorate_config::load_with(
                 &given,
@@ -121,25 +125,30 @@ impl SettingsService {
                 &DropInDraft { path: path.clone(), text: text.clone() },
             );
             loaded.config.map_err(|errors| invalid_config_error(&errors, &path))?;
+
             let overridden = wanted.keys().filter_map(|name| {
                 let by = overriding_source(&loaded.resolved, dashboard_file::find(name)?, &path)?;
                 Some(((*name).to_owned(), by))
             });
             let saved = SettingsResponse { node, overridden: overridden.collect() };
+
             if !is_check && wanted != present {
                 write_drop_in(&path, &text)?;
             }
             Ok((present, saved))
         };
+
         let (present, saved) = blocking(save).await??;
         if is_check {
             return Ok(saved);
         }
+
         if let Err(error) = self.reload().await {
             let path = dashboard_file::path(&self.given);
             blocking(move || write_drop_in(&path, &drop_in_text(&present))).await??;
             return Err(error);
         }
+
         *before = Some(present);
         Ok(saved)
     }
@@ -207,7 +216,9 @@ fn merge_changes(
             continue;
         }
         // A value that is already in the file must not block changes to the other values.
-        if let Some(text) = value.as_ref().filter(|_| present.get(spec.name) != Some(&value)) {
+        if let Some(text) = &value
+            && present.get(spec.name) != Some(&value)
+        {
             dashboard_file::check(path, spec.name, text).map_err(|problem| SettingsError::Invalid(problem.message))?;
         }
         values.insert(spec.name, value);
@@ -223,7 +234,7 @@ fn describe_setting(resolved: &ResolvedOptions, spec: &OptionSpec, file: &Path) 
     let value = resolved_text(resolved, spec);
     let is_set = value.is_some();
     BackupSetting {
-        value: value.filter(|_| !spec.secret),
+        value: if spec.secret { None } else { value },
         is_set,
         overridden_by: overriding_source(resolved, spec, file),
     }

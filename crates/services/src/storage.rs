@@ -85,17 +85,21 @@ impl StorageMonitor {
         let interval = faults::tunable("QUORATE_TEST_STORAGE_MS", CHECK_INTERVAL);
         let mut snapshots = SnapshotDisk::default();
         let mut files = EtcdFiles::default();
+
         loop {
             let status = self.child.borrow_and_update().clone();
-            let (data, own) = (self.data.clone(), self.own.clone());
+            let data = self.data.clone();
+            let own = self.own.clone();
             let dir = self.snapshots.borrow().place(&self.data);
             snapshots.start_check(dir);
+
             let mut looking = tokio::task::spawn_blocking(move || {
                 // This fault point lets tests simulate a task that panics, because nothing else here can fail.
                 let _ = faults::point("server::storage_look");
                 own.refresh_or_restore();
                 (observe_storage(&data, &status, &mut files), files)
             });
+
             let begun = clock::monotonic();
             let found = loop {
                 match tokio::time::timeout(HUNG_DISK_THRESHOLD, &mut looking).await {
@@ -104,17 +108,19 @@ impl StorageMonitor {
                     Err(_) => self.facts.send_modify(|facts| facts.unanswered = Some(begun.elapsed())),
                 }
             };
+
             match found {
                 Ok((found, seen)) => {
                     files = seen;
                     let snapshots_unanswered = snapshots.poll_check().await;
                     let snapshot_disk = snapshots.last.clone();
-                    let data_disk = found.data_disk.filter(|_| self.has_etcd);
+                    let data_disk = if self.has_etcd { found.data_disk } else { None };
                     self.facts.send_replace(StorageFacts { data_disk, snapshot_disk, snapshots_unanswered, ..found });
                 }
                 // Returning shuts the server down cleanly, as for any task that ends unexpectedly.
                 Err(_) => return,
             }
+
             tokio::select! {
                 () = tokio::time::sleep(interval) => {}
                 // Identify a new etcd's files immediately, before they can be renamed.
@@ -143,7 +149,8 @@ impl SnapshotDisk {
         let look = tokio::task::spawn_blocking(move || {
             // This also notices a hang early, so that other tasks fail at once instead of waiting.
             let is_usable = quorate_snapshot::share::check(&dir).is_ok();
-            dir.is_dir().then(|| watched_disk(dir)).filter(|_| is_usable)
+            let disk = dir.is_dir().then(|| watched_disk(dir));
+            if is_usable { disk } else { None }
         });
         self.looking = Some((place, clock::monotonic(), look));
     }
@@ -166,10 +173,11 @@ fn watched_disk(path: PathBuf) -> WatchedDisk {
 }
 
 fn observe_storage(data: &DataDir, status: &ChildStatus, files: &mut EtcdFiles) -> StorageFacts {
-    let pid = status.pid.filter(|_| status.state.is_alive());
+    let pid = if status.state.is_alive() { status.pid } else { None };
     let [mut database, mut log] = pid.map(|pid| files.presence(data, pid)).unwrap_or_default();
     let is_fine = |presence: &FilePresence| matches!(presence, FilePresence::Unknown | FilePresence::Present);
-    if let (Some(pid), false) = (pid, is_fine(&database) && is_fine(&log)) {
+    let are_fine = is_fine(&database) && is_fine(&log);
+    if !are_fine && let Some(pid) = pid {
         std::thread::sleep(RECHECK_DELAY);
         [database, log] = files.presence(data, pid);
     }
@@ -223,8 +231,10 @@ fn find_database_and_wal(data: &DataDir, open: &[OpenFile]) -> [Option<OpenFile>
         Some(OpenFile { path: member.join(name), ..*file })
     };
     let segments = open.iter().filter_map(|file| {
-        let name = file.path.file_name().filter(|_| file.path.extension().is_some_and(|ending| ending == "wal"))?;
-        file.path.parent()?.ends_with("wal").then(|| OpenFile { path: member.join("wal").join(name), ..*file })
+        let name = file.path.file_name()?;
+        let is_segment =
+            file.path.extension().is_some_and(|ending| ending == "wal") && file.path.parent()?.ends_with("wal");
+        is_segment.then(|| OpenFile { path: member.join("wal").join(name), ..*file })
     });
     // Segment names start with a fixed-width hexadecimal sequence number. Only the newest matters, because etcd deletes
     // older segments while they are still open.
@@ -285,17 +295,20 @@ impl EssentialFiles {
             }
             return;
         }
+
         if self.data.lock().exists() {
             // The directory was replaced by a copy or by another server's directory. Leave it alone, because the ports
             // in use already prevent a second server from starting there.
             return;
         }
+
         let dir = self.data.root().display();
         tracing::error!(
             %dir,
             "the data directory was removed or unmounted while the server was running; restoring the files that \
              commands need to reach the server"
         );
+
         self.was_lost.store(true, Ordering::Relaxed);
         match self.restore_files(&kept) {
             Ok(new) => *lock = new,

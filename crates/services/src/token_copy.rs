@@ -75,7 +75,8 @@ impl CopiedTokens {
     /// Records `password`, and blocks until the record is on disk.
     pub fn record_blocking(&self, password: &Secret) -> Result<(), WriteError> {
         let _turn = self.writing.lock();
-        let (hash, mut recorded) = (hash(password), self.recorded.lock());
+        let hash = hash(password);
+        let mut recorded = self.recorded.lock();
         if recorded.contains(&hash) {
             return Ok(());
         }

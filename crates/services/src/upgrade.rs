@@ -42,22 +42,26 @@ pub async fn check(context: &ServerContext, next: EtcdVersion) -> Result<(), App
     if !datastore.is_etcd() {
         return Err(NoEtcd(datastore).into());
     }
+
     let mut etcd = context.etcd().await?;
     let listed = etcd.member_list().await?;
     let live = PinnedDatabase::pin(&mut etcd, &context.data).await?;
     let members = listed.len();
     let others: Vec<ListedMember> =
         listed.iter().filter(|member| member.name != context.member_name).cloned().collect();
+
     let read = blocking(move || {
         let found = data_checks::read(&live, &listed).and_then(|facts| Ok((facts, browse::is_auth_enabled(&live)?)));
         live.check().map(|()| found)
     });
+
     // Continue without these facts if the database cannot be read. Other checks report that problem.
     let unknown = (DataVersionFacts { members, ..DataVersionFacts::default() }, false);
     let (facts, has_authentication) = match read.await {
         Ok(found) => found?.unwrap_or(unknown),
         Err(_) => unknown,
     };
+
     let present = context.binary.version;
     // Parse the value as Go parses a boolean flag.
     let is_on = |value: &str| !["0", "f", "F", "false", "FALSE", "False"].contains(&value);
@@ -67,6 +71,7 @@ pub async fn check(context: &ServerContext, next: EtcdVersion) -> Result<(), App
     let has_v2 = etcd_version::ends_v2(present, next)
         && (is_enabled || blocking(move || has_v2_data(&data)).await?.unwrap_or(false));
     etcd_version::check(present, next, &DataVersionFacts { v2_data: has_v2.then(|| context.data.etcd()), ..facts })?;
+
     let others = member_versions(context, &others).await;
     Ok(etcd_version::check_rolling(present, next, &RollingUpgradeFacts { members, has_authentication, others })?)
 }

@@ -208,7 +208,9 @@ impl ServerDirectory {
                 let mut client_urls = self.client_urls.lock();
                 client_urls.remove(&member.id);
                 let has_room = client_urls.len() < MAX_SERVERS;
-                client_urls.extend(entry.client_urls.filter(|_| has_room).map(|urls| (member.id.clone(), urls)));
+                if has_room && let Some(urls) = entry.client_urls {
+                    client_urls.insert(member.id.clone(), urls);
+                }
             } else if self.is_added_by_hand(member)
                 || etcd.own_value(&format!("{UNMANAGED_KEY_PREFIX}{}", member.id)).await?.is_some()
             {

@@ -34,13 +34,17 @@ pub async fn run(context: Arc<ServerContext>) {
     if !context.binary.datastore.is_etcd() {
         return std::future::pending().await;
     }
+
     // This applies until the member has been healthy, which it never becomes if its disk hangs from the start.
     let data = context.data.clone();
     let recorded = blocking(move || record_file::load(&data).ok().flatten()).await.ok().flatten();
     let expects_peers = !context.config.servers.is_empty() || recorded.is_some_and(|record| record.member_count() > 1);
     let has_peers = |own: &MemberHealth| own.member_list.len() > 1;
+
     // The last known members are kept, because a blocked link or a stall can make the local member unhealthy.
-    let (mut known, mut health) = (None, context.health.clone());
+    let mut known = None;
+    let mut health = context.health.clone();
+
     loop {
         let due = tokio::time::sleep(with_jitter(CHECK_INTERVAL));
         if !known.as_ref().is_some_and(has_peers) {
@@ -49,16 +53,19 @@ pub async fn run(context: Arc<ServerContext>) {
             drop(tokio::time::timeout_at(due.deadline(), in_cluster).await);
             known = context.facts().ok().or(known);
         }
+
         due.await;
         known = context.facts().ok().or(known);
         if !known.as_ref().map_or(expects_peers, has_peers) {
             context.faults.recheck_alone(context.data.clone());
             continue;
         }
+
         context.faults.probe_disk(context.data.clone());
         let generation = context.child.borrow().generation;
         let peers = async { check_peers(&context, known.as_ref()?).await };
         let (is_stalled, unreachable) = tokio::join!(is_stalled(&context), peers);
+
         // A check without a result leaves the previous result in place.
         if let Some(is_stalled) = is_stalled {
             context.faults.record_stall(is_stalled.then_some(generation));
@@ -97,8 +104,9 @@ async fn is_stalled(context: &ServerContext) -> Option<bool> {
 /// Checks whether two metrics pages show a member that keeps its leader, but is not catching up.
 fn is_standing_still(before: &str, after: &str) -> bool {
     let is_unchanged = |name: &str| {
-        let [one, other] = [before, after].map(|page| page.lines().find(|line| line.starts_with(name)));
-        one == other
+        let old = before.lines().find(|line| line.starts_with(name));
+        let new = after.lines().find(|line| line.starts_with(name));
+        old == new
     };
     let is_receiving =
         |line: &str| line.starts_with("etcd_network_snapshot_receive_inflights_total") && !line.ends_with(" 0");

@@ -124,7 +124,11 @@ impl FounderService {
     pub fn commit_to_bootstrap(&self, attempt: &str, granted_by: &[ServerUrl]) -> Result<bool, AppError> {
         let mut state = self.state.lock();
         let own = state.grant.clone().filter(|grant| grant.attempt == attempt);
-        let Some(mut grant) = own.filter(|_| state.may_begin(granted_by)) else { return Ok(false) };
+        let Some(mut grant) = own else { return Ok(false) };
+        if !state.may_begin(granted_by) {
+            return Ok(false);
+        }
+
         faults::point("founding::begin").map_err(system_error("bootstrap the cluster"))?;
         grant.has_begun = true;
         self.store_grant(&grant)?;

@@ -57,8 +57,10 @@ pub async fn join(
     service.check_joinable()?;
     let others = service.joining.fetch_add(1, Ordering::Relaxed);
     let _counted = JoinCountGuard(service);
+
     let facts = service.facts()?;
     require_managed_host(service, &facts.member_list, request).await?;
+
     let theirs = CommonSettings {
         etcd_version: request.etcd_version,
         heartbeat: request.heartbeat_ms,
@@ -70,9 +72,11 @@ pub async fn join(
         ours.etcd_version = ours.etcd_version.min(version);
     }
     join::compare(&theirs, &ours)?;
+
     let has_authentication = changes_passwords(ours.etcd_version, theirs.etcd_version)
         && upgrade::has_authentication(&service.context).await?;
     join::check_passwords(theirs.etcd_version, ours.etcd_version, has_authentication)?;
+
     let begun = clock::monotonic();
     let mut probed = None;
     let mut absent = AbsentVoters::default();
@@ -80,6 +84,7 @@ pub async fn join(
         let mut etcd = service.etcd().await?;
         let listed = etcd.linearizable_member_list().await?;
         let step = join::plan(&listed, |member| service.context.node_of(member), &request.node, &request.peer_url)?;
+
         // Reuse a recent probe, because this loop runs several times a second while etcd rejects the join.
         let is_fresh = |(members, at): &(Vec<ListedMember>, Instant)| *members == listed && at.elapsed() < PROBE_TTL;
         if !probed.as_ref().is_some_and(is_fresh) {
@@ -87,11 +92,13 @@ pub async fn join(
             probe_from_all(service, &listed, request, &step).await?;
             probed = Some((listed.clone(), clock::monotonic()));
         }
+
         match step {
             JoinStep::Add => {}
             JoinStep::RemoveLearner(id) => remove_previous_member(&mut etcd, &id).await?,
             JoinStep::ReplaceVoter(id) => remove_previous_voter(service, &mut etcd, &listed, &id).await?,
         }
+
         faults::point("join::add").map_err(system_error("add the member"))?;
         let error = match etcd.add_learner(&request.peer_url).await {
             Ok((learner, all)) => {
@@ -109,6 +116,7 @@ pub async fn join(
             }
             Err(error) => error,
         };
+
         let why = match error.refusal() {
             Some(refusal @ MembershipRefusal::TooManyLearners) => {
                 let before = if others > 0 { format!(" ({others} ahead of this server)") } else { String::new() };
@@ -131,6 +139,7 @@ pub async fn join(
             }
             _ => return Err(error.into()),
         };
+
         if begun.elapsed() >= JOIN_TIMEOUT {
             return Err(ClusterError::Timeout { minutes: JOIN_TIMEOUT.as_secs() / 60, why }.into());
         }
@@ -144,10 +153,9 @@ async fn require_managed_host(
     members: &[ListedMember],
     request: &JoinRequest,
 ) -> Result<(), UnmanagedMembers> {
-    let (unmanaged, Ok(joiner)) = (service.context.directory.unmanaged(), EtcdUrl::parse(&request.peer_url, true))
-    else {
-        return Ok(());
-    };
+    let unmanaged = service.context.directory.unmanaged();
+    let Ok(joiner) = EtcdUrl::parse(&request.peer_url, true) else { return Ok(()) };
+
     for member in members.iter().filter(|member| unmanaged.contains_key(&member.id)) {
         for url in member.peer_urls.iter().filter_map(|url| EtcdUrl::parse(url, true).ok()) {
             let is_joiner = |address: &IpAddr| address.to_string() == joiner.host;
@@ -252,6 +260,7 @@ async fn probe_from_all(
     let probe = JoinerProbeRequest { peer_url: request.peer_url.clone(), nonce: request.nonce.clone() };
     let voters: Vec<&ListedMember> =
         listed.iter().filter(|member| !member.is_learner && Some(member.id.as_str()) != replaced).collect();
+
     let mut reachable = 0;
     for voter in &voters {
         let failed = |why: String, remedy: Option<String>| ClusterError::PeerUnreachable {
@@ -260,6 +269,7 @@ async fn probe_from_all(
             why,
             remedy,
         };
+
         if voter.id == own {
             self::probe(service, &probe)
                 .await
@@ -267,6 +277,7 @@ async fn probe_from_all(
             reachable += 1;
             continue;
         }
+
         let Some(url) = service.context.directory.control_url(&voter.id) else {
             tracing::warn!(
                 member = voter.name,
@@ -274,6 +285,7 @@ async fn probe_from_all(
             );
             continue;
         };
+
         match service.connect(&url).await {
             Ok(mut connection) => match connection.post(endpoints::PROBE_JOINER, &probe).await {
                 Ok(()) => reachable += 1,
@@ -290,7 +302,9 @@ async fn probe_from_all(
             }
         }
     }
+
     check_unreached(service, &voters, request).await?;
+
     // The joiner counts as reachable, because it has just sent this request.
     let needed = quorum(voters.len() + 1);
     if reachable + 1 < needed {

@@ -34,10 +34,12 @@ pub async fn probe_peer_url(service: &ClusterService, request: &PeerProbeRequest
 pub async fn check(service: &Arc<ClusterService>, request: PeerProbeRequest) -> Result<AddCheckResponse, AppError> {
     service.check_joinable()?;
     let facts = service.facts()?;
+
     // Probe locally first, so that an invalid URL fails the whole request.
     let here = probe_peer_url(service, &request).await?;
     let others = facts.member_list.iter().filter(|member| member.id != facts.member_id);
     let mut answers = service.post_to_members(others, endpoints::PROBE_PEER, &request, PROBE_TIMEOUT).await?;
+
     let looked = |member: &ListedMember| {
         let (found, failure) = match answers.remove(&member.id) {
             None => (Some(here.clone()), None),
@@ -47,6 +49,7 @@ pub async fn check(service: &Arc<ClusterService>, request: PeerProbeRequest) -> 
         PeerProbeResult { node: service.context.node_of(member), found, failure }
     };
     let servers: Vec<PeerProbeResult> = facts.member_list.iter().map(looked).collect();
+
     let waits = AbsentVoters::default().describe(service, &facts.member_list).await;
     let wanted = request.peer_url.trim_end_matches('/');
     let has_it = |member: &&ListedMember| member.peer_urls.iter().any(|url| url.trim_end_matches('/') == wanted);
@@ -54,6 +57,7 @@ pub async fn check(service: &Arc<ClusterService>, request: PeerProbeRequest) -> 
     let is_ready = member.is_none()
         && waits.is_none()
         && servers.iter().all(|server| matches!(server.found, Some(PeerProbe::Free | PeerProbe::Joiner)));
+
     let CommonSettings { etcd_version, heartbeat, election } = service.settings();
     let authority = service.context.data.certificate(SERVER_CA).certificate;
     let hash = blocking(move || token::hash_of(&authority)).await?;
@@ -64,5 +68,6 @@ pub async fn check(service: &Arc<ClusterService>, request: PeerProbeRequest) -> 
         election_ms: election,
         db_size: u64::try_from(facts.db_size).unwrap_or(0),
     };
+
     Ok(AddCheckResponse { peer_url: request.peer_url, servers, member, waits, is_ready, needs })
 }

@@ -29,7 +29,8 @@ pub async fn run(context: Arc<ServerContext>) {
 }
 
 async fn register_if_moved(context: &ServerContext) {
-    let (data, wanted) = (context.data.clone(), ListenAddresses::peer_url(&context.config));
+    let data = context.data.clone();
+    let wanted = ListenAddresses::peer_url(&context.config);
     let Ok(Ok(Some(record))) = blocking(move || record_file::load(&data)).await else { return };
     let has_moved = record.own_entry().is_some_and(|own| !own.peer_urls.is_empty() && !own.peer_urls.contains(&wanted));
     if !has_moved || !context.binary.datastore.is_etcd() {
@@ -59,7 +60,8 @@ async fn register_through(
     if etcd.report().await?.cluster_id != record.cluster_id {
         return Ok(false);
     }
-    let (members, id) = (etcd.linearizable_member_list().await?, member_number(&record.member_id));
+    let members = etcd.linearizable_member_list().await?;
+    let id = member_number(&record.member_id);
     let wanted = free_peer_url(&members, id, wanted);
     if let Some(own) = members.iter().find(|member| member.number() == id && !member.peer_urls.contains(&wanted)) {
         etcd.update_peer_url(id, &wanted).await?;

@@ -153,7 +153,11 @@ impl PollHistory {
 async fn has_leader(service: &ClusterService) -> Option<bool> {
     let config = &service.context.config;
     let child = service.context.child.borrow().clone();
-    let started = child.started.filter(|_| child.state.is_alive())?;
+    if !child.state.is_alive() {
+        return None;
+    }
+
+    let started = child.started?;
     let page = service.context.metrics.page(Duration::ZERO, METRICS_PAGE_TIMEOUT).await?;
     let found = etcd_metrics::has_leader(&page)?;
     let elections = Duration::from_millis(config.cluster_timing().1.into()) * STARTUP_GRACE_ELECTIONS;
@@ -170,24 +174,29 @@ pub(super) async fn poll_servers(
     let directory = &service.context.directory;
     directory.forget_former_members(&known.members);
     before.forget_former_members(&known.members);
+
     let others = || known.members.iter().filter(|member| member.id != known.own);
     if service.facts().is_ok() {
         let are_known = others().all(|member| directory.control_url(&member.id).is_some());
         let learn = async { directory.load_published(&mut service.etcd().await?, known.members.iter()).await };
         let _ = tokio::time::timeout(if are_known { REFRESH_TIMEOUT } else { LAUNCHER_TIMEOUT }, learn).await;
     }
+
     let etcds =
         MembershipView::query(&service.context, member_number(&known.own), known.members.clone(), STATUS_TIMEOUT);
     let ids: Vec<String> = others().map(|member| member.id.clone()).collect();
     let (MembershipView { members, .. }, mut launchers) = tokio::join!(etcds, poll_launchers(service, ids));
+
     // Check for a leader only now, because a leader may have stepped down while the poll waited for unreachable
     // servers.
     let has_leader = if ClusterSize::of(&members).has_quorum() { None } else { has_leader(service).await };
+
     let mut view = ServersView { taken: clock::now(), servers: Vec::new(), statuses: BTreeMap::new() };
     for member in members {
         let id = member.listed.id.clone();
         let since = (!member.votes()).then(|| *before.learners.entry(id.clone()).or_insert_with(clock::monotonic));
-        let url = service.control_url().filter(|_| member.is_self).or_else(|| directory.control_url(&id));
+        let own_url = if member.is_self { service.control_url() } else { None };
+        let url = own_url.or_else(|| directory.control_url(&id));
         let mut server = ObservedServer {
             member,
             control_url: url.map(|url| url.to_string()),
@@ -195,6 +204,7 @@ pub(super) async fn poll_servers(
                 .map(|since| since.elapsed() + faults::tunable("QUORATE_TEST_LEARNER_AGE_MS", Duration::ZERO)),
             ..ObservedServer::default()
         };
+
         match launchers.remove(&id) {
             None if server.member.is_self => complete_own_entry(&mut server, has_leader),
             None => {}
@@ -212,11 +222,14 @@ pub(super) async fn poll_servers(
                 server.launcher = why;
             }
         }
+
         view.servers.push(server);
     }
+
     let probes: Vec<_> =
         view.servers.iter_mut().map(|server| add_faults(service, &mut server.member, &view.statuses)).collect();
     join_all(probes).await;
+
     view.servers.sort_by_key(|server| (server.member.node.clone(), server.member.id()));
     learn_whether_token_is_copied(service, &view).await;
     view
@@ -255,7 +268,8 @@ fn complete_own_entry(server: &mut ObservedServer, has_leader: Option<bool>) {
 fn apply_launcher_report(service: &ClusterService, server: &mut ObservedServer, report: &LauncherReport) {
     server.launcher = LauncherReachability::Answers;
     server.own_problem = unhealthy_reason(&report.status);
-    (server.round_trip, server.clock) = (Some(report.round_trip), report.clock);
+    server.round_trip = Some(report.round_trip);
+    server.clock = report.clock;
     let member = &mut server.member;
     // A launcher only reports its member ID while its etcd is serving.
     let said = report.status.member.as_ref().filter(|said| said.id == member.listed.id);
@@ -299,14 +313,18 @@ async fn within<T>(
 async fn poll_launcher(service: &ClusterService, url: &ServerUrl) -> Result<LauncherReport, LauncherReachability> {
     let limit = service.context.config.peer_timeout(LAUNCHER_TIMEOUT);
     let mut connection = within(limit, service.connect(url)).await?;
-    let (mut round_trip, mut offset, mut all) = (limit, None, Vec::with_capacity(ROUND_TRIP_SAMPLES));
+    let mut round_trip = limit;
+    let mut offset = None;
+    let mut all = Vec::with_capacity(ROUND_TRIP_SAMPLES);
     while all.len() < 2 || (all.len() < ROUND_TRIP_SAMPLES && all.iter().sum::<Duration>() < SAMPLING_TIMEOUT) {
-        let (sent, begun) = (clock::now(), clock::monotonic());
+        let sent = clock::now();
+        let begun = clock::monotonic();
         let answer: ServerTime = within(limit, connection.get(endpoints::TIME)).await?;
         let taken = begun.elapsed();
         all.push(taken);
         if taken < round_trip {
-            (round_trip, offset) = (taken, clock_difference(&answer, sent, taken));
+            round_trip = taken;
+            offset = clock_difference(&answer, sent, taken);
         }
     }
     // This route omits the server's own view of the other servers.

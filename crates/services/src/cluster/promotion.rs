@@ -54,7 +54,8 @@ impl LearnerProgress {
 /// Promotes or removes learners whenever there are any. Never returns.
 pub async fn run(service: Arc<ClusterService>, maintenance_mode: Arc<MaintenanceModeService>) {
     let mut progress = LearnerProgress::default();
-    let (mut health, mut has_learner) = (service.context.health.clone(), service.has_learner.subscribe());
+    let mut health = service.context.health.clone();
+    let mut has_learner = service.has_learner.subscribe();
     let leads_learner =
         |facts: &MemberHealth| facts.is_leader && facts.member_list.iter().any(|member| member.is_learner);
     loop {
@@ -81,21 +82,26 @@ async fn promote_or_evict_learners(
 ) {
     let Ok(mut etcd) = service.etcd().await else { return };
     let Ok(members) = etcd.member_list().await else { return };
+
     if let Some(evicted) = progress.evicted.take_if(|evicted| members.iter().all(|member| member.id != evicted.id)) {
         log_eviction(service, &evicted, progress.reached.0, progress.stalled_for());
     }
+
     let learners: Vec<&ListedMember> = members.iter().filter(|member| member.is_learner).collect();
     if learners.is_empty() {
         service.has_learner.send_replace(false);
     }
+
     for learner in learners {
         if let Err(error) = faults::point("join::promote") {
             tracing::warn!(%error, "cannot promote the learner");
             continue;
         }
+
         match etcd.promote(learner.number()).await {
             Ok(()) => {
-                let (node, id) = (membership::node_name(&learner.name), &learner.id);
+                let node = membership::node_name(&learner.name);
+                let id = &learner.id;
                 tracing::info!(event = "member-promoted", node, id, "promoted the learner to a voting member");
                 service.context.trigger_health_check();
             }
@@ -131,10 +137,12 @@ async fn evict_if_stalled(
         return;
     }
     progress.asked = Some(now);
+
     let report =
         members::report_of(&service.context.data, learner, service.context.config.peer_timeout(STATUS_TIMEOUT)).await;
     let applied = report.map_or(0, |report| report.raft_applied_index);
     let copied = fetch_copied_bytes(service, learner).await;
+
     let (before, bytes_before) = progress.reached;
     if progress.member != learner.id || applied > before || copied > bytes_before {
         *progress = LearnerProgress {
@@ -146,15 +154,18 @@ async fn evict_if_stalled(
         };
         return;
     }
+
     // Scale the timeout, because a learner shows no progress while it loads the database that it has received.
     let stalled = timeout::scaled(STALL_TIMEOUT, datastore::file_size(&service.context.data));
     let stalled = faults::tunable("QUORATE_TEST_STALLED_MS", stalled);
     if progress.since.is_some_and(|since| now.duration_since(since) < stalled) {
         return;
     }
+
     if maintenance_mode.pauses_repairs().await {
         return;
     }
+
     match evict(service, learner).await {
         Ok(false) => {}
         Ok(true) => log_eviction(service, learner, applied, progress.stalled_for()),

@@ -31,6 +31,7 @@ pub async fn run(service: Arc<ClusterService>) {
     let interval = faults::tunable("QUORATE_TEST_PUBLISH_MS", PUBLISH_INTERVAL);
     let mut last = ReportDeduplicator::default();
     let mut members = Vec::new();
+
     loop {
         let facts = health.borrow_and_update().facts().ok().cloned();
         if let Some(facts) = facts {
@@ -45,6 +46,7 @@ pub async fn run(service: Arc<ClusterService>) {
                 }
             }
         }
+
         let is_news = |health: &EtcdHealth| health.facts().is_ok_and(|facts| facts.member_list != members);
         tokio::select! {
             () = tokio::time::sleep(with_jitter(interval)) => {}
@@ -58,7 +60,9 @@ pub async fn run(service: Arc<ClusterService>) {
 /// Runs one round of publishing and reading. The leader also deletes obsolete entries.
 async fn sync_entries(service: &ClusterService, facts: &MemberHealth) -> Result<(), AppError> {
     let mut etcd = service.etcd().await?;
-    let (config, shares_database) = (&service.context.config, service.context.binary.datastore.is_shared());
+    let config = &service.context.config;
+    let shares_database = service.context.binary.datastore.is_shared();
+
     if let Some(control_url) = service.control_url() {
         let entry = ServerEntry {
             node: config.node_name.clone(),
@@ -69,17 +73,22 @@ async fn sync_entries(service: &ClusterService, facts: &MemberHealth) -> Result<
             shares_database,
             client_urls: Some(PublishedClientUrls::of(config)),
         };
-        let (key, text) = (ServerEntry::key(&facts.member_id), serde_json::to_vec(&entry).unwrap_or_default());
+
+        let key = ServerEntry::key(&facts.member_id);
+        let text = serde_json::to_vec(&entry).unwrap_or_default();
         if etcd.own_value(&key).await?.as_deref() != Some(&text) {
             etcd.put_own(&key, &text).await?;
         }
     }
+
     let mark = format!("{UNMANAGED_KEY_PREFIX}{}", facts.member_id);
     if service.context.data.adoption().exists() && etcd.own_value(&mark).await?.is_some() {
         etcd.delete_own(&mark).await?;
     }
+
     let others = facts.member_list.iter().filter(|member| member.id != facts.member_id);
     service.context.directory.load_published(&mut etcd, others).await?;
+
     if facts.is_leader && shares_database {
         let obsolete = roster::read(&mut etcd, &facts.member_list).await?.obsolete;
         roster::delete_entries(&mut etcd, &obsolete).await?;
@@ -88,6 +97,7 @@ async fn sync_entries(service: &ClusterService, facts: &MemberHealth) -> Result<
             delete_former_member_entries(&mut etcd, prefix, facts).await?;
         }
     }
+
     share_incarnations(service, &mut etcd, facts).await
 }
 
@@ -109,7 +119,9 @@ async fn share_incarnations(
     let Some(record) = blocking(move || record_file::load(&of_data)).await?? else { return Ok(()) };
     let stored = ClusterEntry::read(etcd).await?.filter(|entry| entry.cluster_id == facts.cluster_id);
     if !record.lives.is_empty() && record.cluster_id == facts.cluster_id {
-        let (cluster_id, epoch, lives) = (record.cluster_id, record.epoch, record.lives);
+        let cluster_id = record.cluster_id;
+        let epoch = record.epoch;
+        let lives = record.lives;
         let entry = ClusterEntry { cluster_id, epoch, lives };
         if supersedes_stored_entry(&entry, stored.as_ref()) {
             entry.write(etcd).await?;

@@ -37,10 +37,15 @@ pub(crate) async fn faults_of(
 /// nothing meanwhile.
 async fn probe(context: &ServerContext, member: &Member) -> MemberFaults {
     let is_checked = context.binary.datastore.is_etcd() && member.votes() && member.serves();
-    let Some(url) = member.listed.client_urls.first().filter(|_| is_checked) else { return MemberFaults::default() };
+    if !is_checked {
+        return MemberFaults::default();
+    }
+    let Some(url) = member.listed.client_urls.first() else { return MemberFaults::default() };
+
     let limit = context.config.peer_timeout(READ_TIMEOUT);
     let theirs = async {
-        let (begun, mut client) = (Instant::now(), EtcdClient::connect_for(&context.data, url, limit * 4).await.ok()?);
+        let begun = Instant::now();
+        let mut client = EtcdClient::connect_for(&context.data, url, limit * 4).await.ok()?;
         // A stalled member still reports its status at once, so this request only measures the link and the load.
         let before = timeout(limit, client.report()).await.ok()?.ok()?;
         if timeout(limit + begun.elapsed(), client.revision())
@@ -51,8 +56,10 @@ async fn probe(context: &ServerContext, member: &Member) -> MemberFaults {
         }
         Some(timeout(limit, client.report()).await.ok()?.ok()?.raft_applied_index == before.raft_applied_index)
     };
+
     let own = timeout(limit / 2, async { context.etcd().await?.revision().await });
     let (theirs, own) = tokio::join!(Box::pin(theirs), Box::pin(own));
+
     let mut faults = unreported(context, member);
     match (theirs, own) {
         (Some(true), Ok(Ok(_))) => faults.stall = Some(MemberStall::Raft),
@@ -68,7 +75,8 @@ async fn probe_forwarding(context: &ServerContext, member: &Member, url: &str) -
     if !member.listed.peer_urls.iter().any(|url| url.starts_with("http://")) {
         return None;
     }
-    let (own, limit) = (context.facts().ok().filter(|own| own.is_leader)?, context.config.peer_timeout(READ_TIMEOUT));
+    let own = context.facts().ok().filter(|own| own.is_leader)?;
+    let limit = context.config.peer_timeout(READ_TIMEOUT);
     let mut client = EtcdClient::connect_for(&context.data, url, limit * 4).await.ok()?;
     // A follower asks the leader about any lease, even if it does not exist.
     if timeout(limit, client.granted_ttl(1)).await.is_ok() {

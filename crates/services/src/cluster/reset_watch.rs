@@ -130,14 +130,18 @@ async fn record_quorum_periodically(service: Arc<ClusterService>) {
         // All servers of a shared database see the same state, so there is nothing to record.
         return std::future::pending().await;
     }
+
     let interval = faults::tunable("QUORATE_TEST_QUORUM_MS", QUORUM_INTERVAL);
     let mut etcd = None;
     let mut last = None;
     loop {
         tokio::time::sleep(interval).await;
         let Some(facts) = service.facts().ok().filter(|facts| facts.members > 1) else { continue };
+
         // Take the time before the request, because the quorum may be lost while the request is in flight.
-        let (at, asked) = (clock::unix_seconds(clock::now()), clock::monotonic());
+        let at = clock::unix_seconds(clock::now());
+        let asked = clock::monotonic();
+
         if etcd.is_none() {
             etcd = service.context.etcd().await.ok();
         }
@@ -146,10 +150,12 @@ async fn record_quorum_periodically(service: Arc<ClusterService>) {
             etcd = None;
             continue;
         };
+
         let is_recent = |(before, then): (i64, Instant)| before == revision && then.elapsed() < IDLE_QUORUM_INTERVAL;
         if last.is_some_and(is_recent) {
             continue;
         }
+
         let Ok(applied) = client.report().await.map(|report| report.raft_applied_index) else { continue };
         match record_quorum(&service.context, facts.cluster_id, (at, applied), Vec::new()).await {
             Ok(()) => last = Some((revision, asked)),
@@ -204,11 +210,13 @@ async fn watch_incarnations(
     let mut health = service.context.health.clone();
     let mut comparisons = if is_to_compare { MAX_COMPARISONS } else { 0 };
     let with_quorum = faults::tunable("QUORATE_TEST_LIVES_MS", SURVEY_INTERVAL);
+
     loop {
         let facts = health.borrow_and_update().facts().ok().cloned();
         let has_quorum = facts.is_some();
         let is_corrupt = |facts: &&MemberHealth| facts.alarms.iter().any(|alarm| alarm == CORRUPT_ALARM);
         let corrupt = facts.as_ref().filter(is_corrupt);
+
         let interval = match load_cluster_record(&service).await {
             _ if !has_quorum || corrupt.is_some() => URGENT_SURVEY_INTERVAL,
             // An operator is resolving the conflict, so poll often to notice when it ends.
@@ -223,6 +231,7 @@ async fn watch_incarnations(
                 Err(_) => return,
             },
         }
+
         let found = match (corrupt, &facts) {
             // This also runs in maintenance mode, because the alarm blocks all writes, including the write that ends
             // the mode.
@@ -244,6 +253,7 @@ async fn watch_incarnations(
             }
             _ => survey_once(&service, has_quorum).await,
         };
+
         state.send_if_modified(|state| {
             let is_new = *state != found;
             *state = found;
@@ -301,21 +311,27 @@ async fn load_cluster_record(service: &ClusterService) -> Option<ClusterRecord> 
 /// Surveys the other servers once, and returns the resulting state. `has_quorum` is true if this server currently has a
 /// quorum. Returns `Present` if the cluster record or the WAL cannot be read.
 pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> IncarnationState {
-    let (config, data) = (&service.context.config, &service.context.data);
+    let config = &service.context.config;
+    let data = &service.context.data;
     let Some(record) = load_cluster_record(service).await else { return IncarnationState::Present };
-    let (servers, former) = (survey::other_servers(config, Some(&record)), survey::former_servers(&record));
+
+    let servers = survey::other_servers(config, Some(&record));
+    let former = survey::former_servers(&record);
     if servers.is_empty() && former.is_empty() {
         return IncarnationState::Present;
     }
+
     // The end of the WAL is only compared if there is no quorum.
     let Ok(own) = survey::own_member(data, &record, !has_quorum).await else { return IncarnationState::Present };
     if !has_quorum && faults::point("survey::wal_read").is_err() {
         return IncarnationState::Present;
     }
+
     let mut survey = ClusterSurvey::new(&service.context.config);
     survey.query(data, &servers, &former, &SurveyRequest::of(&record.member_id, &own), |_| false).await;
     let answers = survey.answers();
     let other = DivergedCluster::of(&own, &answers);
+
     if has_quorum && !other.later.is_empty() {
         // The quorum is confirmed after the other servers have answered, so it is later than their reset even if the
         // clocks disagree.
@@ -324,6 +340,7 @@ pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> Incarnat
             log_failure!(warn, failure.to_report(), "cannot record that this cluster had a quorum after the reset");
         }
     }
+
     // On a shared database, a restart would not ask the other servers, and the engine itself switches to newer data.
     let is_shared = service.context.binary.datastore.is_shared();
     if !has_quorum && !is_shared && rejoin::decide(&own, &answers) != RejoinDecision::Start {
@@ -335,5 +352,6 @@ pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> Incarnat
             return IncarnationState::Outdated;
         }
     }
+
     if other.nodes.is_empty() { IncarnationState::Present } else { IncarnationState::OtherServes(other) }
 }

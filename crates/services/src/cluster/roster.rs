@@ -15,7 +15,8 @@ const MAX_ENTRIES: i64 = 256;
 /// Builds the roster by comparing the published entries with `members`, the servers that are running.
 pub async fn read(etcd: &mut EtcdClient, members: &[ListedMember]) -> Result<ServerRoster, ClientError> {
     let prefix = ServerEntry::key("");
-    let (mut entries, mut strangers) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut strangers = Vec::new();
     for key in etcd.own_keys_up_to(&prefix, MAX_ENTRIES).await?.names {
         let key = String::from_utf8_lossy(&key);
         let member_id = key.strip_prefix(&prefix).unwrap_or_default().to_owned();
@@ -24,7 +25,8 @@ pub async fn read(etcd: &mut EtcdClient, members: &[ListedMember]) -> Result<Ser
             // An entry without the flag may come from the snapshot of an etcd cluster, whose members never used this
             // database.
             Some(entry) if (entry.shares_database || is_running) && is_node_name(&entry.node) => {
-                let (node, control_url) = (entry.node, entry.control_url.to_string());
+                let node = entry.node;
+                let control_url = entry.control_url.to_string();
                 entries.push(RosterEntry { member_id, node, control_url, is_running });
             }
             _ if is_running => {}

@@ -90,6 +90,7 @@ impl ClusterService {
     /// Describes the cluster with the given member list.
     pub(super) fn info_with_members(&self, facts: &MemberHealth, members: &[ListedMember]) -> ClusterInfo {
         let CommonSettings { etcd_version, heartbeat, election } = self.settings();
+
         let own_url = || self.context.config.control_url();
         let url =
             |id: &str| if id == facts.member_id { Some(own_url()) } else { self.context.directory.control_url(id) };
@@ -102,6 +103,7 @@ impl ClusterService {
             client_urls: listed.client_urls.clone(),
             control_url: url(&listed.id),
         };
+
         ClusterInfo {
             cluster_id: facts.cluster_id.clone(),
             epoch: self.context.epoch,

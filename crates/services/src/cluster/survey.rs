@@ -70,7 +70,8 @@ impl StartingServer {
 
 /// Returns the cluster's earlier incarnations, with their end times expressed in this server's current clock.
 fn earlier_incarnations(record: &ClusterRecord) -> Vec<Incarnation> {
-    let (now, since_boot) = (clock::unix_seconds(clock::now()), clock::since_boot());
+    let now = clock::unix_seconds(clock::now());
+    let since_boot = clock::since_boot();
     record.lives.iter().map(|incarnation| incarnation.clone().ended_by_clock(now, &since_boot)).collect()
 }
 
@@ -134,10 +135,12 @@ pub async fn answer(
     request: &SurveyRequest,
 ) -> Result<SurveyAnswer, AppError> {
     let service = &view.cluster;
-    let (data, member) = (service.context.data.clone(), member_number(&request.member_id));
+    let data = service.context.data.clone();
+    let member = member_number(&request.member_id);
     let record = blocking(move || record_file::load(&data)).await??.unwrap_or_default();
     let facts = service.facts().ok();
     let is_crashing = keeps_exiting(&service.context.child.borrow());
+
     let listed = async {
         let mut etcd = service.etcd().await?;
         let members = etcd.linearizable_member_list().await?;
@@ -146,6 +149,7 @@ pub async fn answer(
         let committed = etcd.report().await?.raft_applied_index;
         Ok::<_, AppError>(ConfirmedMembership { is_member, removal, committed })
     };
+
     let listed = match &facts {
         Some(_) => tokio::time::timeout(service.context.config.peer_timeout(2 * QUORUM_TIMEOUT) / 2, listed)
             .await
@@ -154,6 +158,7 @@ pub async fn answer(
         // The local etcd has just started, or is waiting for a quorum.
         None => None,
     };
+
     // Prefer etcd's cluster ID, because the record is written shortly after the member first becomes healthy.
     let serves = facts.map_or_else(|| record.current_cluster_id().to_owned(), |facts| facts.cluster_id);
     Ok(SurveyAnswer {

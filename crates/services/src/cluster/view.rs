@@ -72,8 +72,10 @@ impl ViewService {
                 })
                 .collect(),
         });
+
         let servers = record.map(|record| record.servers.as_slice()).unwrap_or_default();
         let applied = servers.iter().filter_map(|server| Some((server.member_id.clone(), server.applied?)));
+
         Self {
             cluster,
             remembered: remembered.unwrap_or_default(),
@@ -146,6 +148,7 @@ impl ViewService {
         let asked = clock::now();
         let recent = asked.checked_sub(MAX_FRESH_AGE);
         let context = &self.cluster.context;
+
         let is_fresh = |view: &Option<Arc<ServersView>>| {
             let health = context.health.borrow();
             let members = health.facts().ok().map(|facts| facts.member_list.as_slice());
@@ -157,6 +160,7 @@ impl ViewService {
                 }
             }
         };
+
         let new = async {
             // Run a health check to get the current member list. A changed list also triggers a poll.
             if context.child.borrow().state.is_alive() {
@@ -169,6 +173,7 @@ impl ViewService {
                 self.wait_for_view(|view| view.as_ref().is_none_or(|view| view.taken >= now)).await;
             }
         };
+
         // A poll can wait for a launcher, and then for a test read.
         let _ = tokio::time::timeout(2 * context.config.peer_timeout(FRESH_TIMEOUT / 2), new).await;
         self.latest()
@@ -218,8 +223,10 @@ pub async fn run(service: Arc<ViewService>) {
     let mut known = service.remembered.clone();
     let mut seen_before = PollHistory::default();
     let mut leader = None;
+
     // Give the local etcd time to start, so that a normal start is not reported as an outage.
     drop(tokio::time::timeout(interval, health.wait_for(|health| health.facts().ok().is_some())).await);
+
     loop {
         // A new member is briefly a voter before it serves and publishes its name and URLs (`publishV3` in
         // etcdserver/server.go).
@@ -229,6 +236,7 @@ pub async fn run(service: Arc<ViewService>) {
             health.facts().ok().is_none_or(|facts| facts.member_list.iter().all(has_published))
         };
         drop(tokio::time::timeout(PUBLISH_TIMEOUT, health.wait_for(is_published)).await);
+
         let seen = health.borrow_and_update().clone();
         let facts = seen.facts().ok().cloned();
         if let Some(facts) = &facts {
@@ -239,6 +247,7 @@ pub async fn run(service: Arc<ViewService>) {
                 service.count_leader_change();
             }
         }
+
         let view = if known.members.len() > 1 {
             Some(poll_servers(&service.cluster, &known, &mut seen_before).await)
         } else {
@@ -247,12 +256,14 @@ pub async fn run(service: Arc<ViewService>) {
         if let Some(view) = &view {
             service.remember_applied(view);
         }
+
         let pause = if view.as_ref().is_some_and(ServersView::is_steady) {
             interval * STEADY_INTERVAL_FACTOR
         } else {
             interval
         };
         service.view.send_replace(view.map(Arc::new));
+
         let is_news = |now: &EtcdHealth| match (now.facts().ok(), &facts) {
             (Some(now), Some(before)) => (&now.member_list, &now.leader_id) != (&before.member_list, &before.leader_id),
             (now, before) => now.is_some() != before.is_some(),

@@ -32,8 +32,10 @@ const NOTICE_TTL_SECONDS: u64 = 86_400;
 
 /// Polls the external etcd until the server stops.
 pub async fn run(state: Arc<ServerState>, service: Arc<ExternalService>, health: watch::Sender<EtcdHealth>) {
-    let (context, snapshots) = (&state.context, state.snapshots.clone());
+    let context = &state.context;
+    let snapshots = state.snapshots.clone();
     let _ = blocking(move || refresh_history(&snapshots)).await;
+
     let mut highest = None;
     let mut leader = None;
     let mut quota_read_at = None;
@@ -42,6 +44,7 @@ pub async fn run(state: Arc<ServerState>, service: Arc<ExternalService>, health:
         let newest = state.snapshots.history().last_good;
         let known = service.view().members.iter().map(|member| member.listed.clone()).collect();
         let view = poll::poll(&service.etcd, known).await;
+
         // The quota can only change when etcd is restarted.
         quota_read_at.take_if(|at: &mut Instant| view.serving.is_none() || at.elapsed() > QUOTA_TTL);
         if let Some(facts) = &view.serving {
@@ -51,6 +54,7 @@ pub async fn run(state: Arc<ServerState>, service: Arc<ExternalService>, health:
                     *service.quota.lock() = Some(quota);
                 }
             }
+
             if leader.replace(facts.leader_id.clone()).is_some_and(|before| before != facts.leader_id) {
                 state.view.count_leader_change();
             }
@@ -58,22 +62,26 @@ pub async fn run(state: Arc<ServerState>, service: Arc<ExternalService>, health:
             if let Some(report) = reports.filter(|report| report.leader_id != 0).max_by_key(|report| report.raft_term) {
                 state.incidents.journal.observe_leader(report.raft_term, &format!("{:x}", report.leader_id));
             }
+
             let newest =
                 newest.filter(|manifest| manifest.external.is_some() && manifest.cluster_id == facts.cluster_id);
             let mut record = service.record();
             if update_cluster_id(&mut record, &facts.cluster_id) {
                 highest = None;
             }
+
             let before = highest.or(newest.as_ref().map(progress_of)).unwrap_or_default();
             highest = Some(check_progress(&state, &service, &mut record, before, &view, newest).await);
             store_record(&state, &service, record).await;
         }
+
         let pause = MIN_POLL_INTERVAL.max(Duration::from_secs(view.requests.into()) + Duration::from_secs(1));
         let why = || view.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
         let seen = view.serving.clone().map_or_else(|| EtcdHealth::Unhealthy(why()), EtcdHealth::Healthy);
         *service.view.lock() = Arc::new(view);
         health.send_replace(seen);
         context.defragmentation.count_check();
+
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = context.defragmentation.check_now.notified() => {}
@@ -110,24 +118,29 @@ async fn check_progress(
     view: &ExternalView,
     newest: Option<Manifest>,
 ) -> EtcdProgress {
-    let (now, local) = (clock::unix_seconds(clock::now()), LocalStore(dir(&state.snapshots)));
+    let now = clock::unix_seconds(clock::now());
+    let local = LocalStore(dir(&state.snapshots));
     let find = async |name: Option<String>| {
         let dir = local.0.clone();
         blocking(move || list::one(&dir, name?.as_ref())).await.ok().flatten()
     };
+
     if let Some(rollback) = &record.rollback {
         let is_released = find(rollback.snapshot.clone()).await.is_some_and(|listed| !listed.is_held());
         if is_released || now.abs_diff(rollback.at) > NOTICE_TTL_SECONDS {
             record.rollback = None;
         }
     }
+
     if !view.progress.is_behind(before) {
         return view.progress;
     }
+
     // The members that responded may only be lagging, so confirm it with a linearizable read.
     let Some(source) = service.etcd.source().await.ok().filter(|source| source.has_quorum) else { return before };
     let report = &source.status.report;
     let confirmed = EtcdProgress { revision: report.revision, raft_index: report.raft_applied_index };
+
     if confirmed.is_behind(before) && report.cluster_id == record.cluster_id {
         let snapshot = newest.map(|manifest| manifest.name);
         let earlier = local.list().await.unwrap_or_default();
@@ -139,6 +152,7 @@ async fn check_progress(
         record.rollback =
             Some(Rollback { at: now, revision_before: before.revision, revision_after: confirmed.revision, snapshot });
     }
+
     confirmed
 }
 

@@ -19,7 +19,9 @@ const NOT_REACHABLE: &str = "not reachable from here";
 /// Observes `etcd`. `known` is the last member list, which is used if etcd does not provide a new one.
 pub(super) async fn poll(etcd: &ExternalEtcd, known: Vec<ListedMember>) -> ExternalView {
     let endpoints = &etcd.config.endpoints;
-    let (mut answers, mut failures, mut failed_endpoints) = (Vec::new(), Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut failures = Vec::new();
+    let mut failed_endpoints = Vec::new();
     let mut fail = |url: &EtcdUrl, failure: ExternalError| {
         if !matches!(failure, ExternalError::Learner(_)) {
             failed_endpoints.push(FailedEndpoint { url: url.to_string(), why: failure.reason() });
@@ -57,7 +59,8 @@ pub(super) async fn poll(etcd: &ExternalEtcd, known: Vec<ListedMember>) -> Exter
         (_, Some((url, _))) => Some(ExternalError::DifferentClusters(answers[0].0.clone(), (*url).clone())),
         _ => serving.is_none().then(|| most_useful(failures)),
     };
-    let serving = serving.filter(|_| failure.is_none()).map(|(_, status)| status);
+    let serving = if failure.is_some() { None } else { serving.map(|(_, status)| status) };
+
     let reported = || members.iter().filter_map(|member| member.report.as_ref());
     ExternalView {
         taken: Some(clock::now()),
@@ -84,7 +87,9 @@ async fn observe_member(etcd: &ExternalEtcd, listed: &ListedMember, reports: &[&
     let allows_http = endpoints.iter().any(|url| !url.is_tls);
     let urls: Vec<EtcdUrl> = listed.client_urls.iter().filter_map(|url| EtcdUrl::parse(url, true).ok()).collect();
     let is_configured = urls.iter().any(|url| endpoints.contains(url));
-    if let Some(url) = urls.iter().find(|url| url.is_tls || allows_http).filter(|_| report.is_none() && !is_configured)
+    if report.is_none()
+        && !is_configured
+        && let Some(url) = urls.iter().find(|url| url.is_tls || allows_http)
     {
         let status = tokio::time::timeout(STATUS_TIMEOUT, etcd.status(url)).await;
         report = status.ok().and_then(Result::ok).map(|status| status.report).filter(is_its_own);

@@ -64,10 +64,13 @@ fn describe(error: &(dyn Error + 'static), url: &HeartbeatUrl) -> String {
 
 async fn fetch_status(url: &HeartbeatUrl) -> Result<StatusCode, BoxError> {
     let uri = url.reveal();
-    let (is_tls, proxy) = (uri.scheme_str() == Some("https"), environment_proxy(uri));
+    let is_tls = uri.scheme_str() == Some("https");
+    let proxy = environment_proxy(uri);
+
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     let https = HttpsConnectorBuilder::new().with_tls_config(tls_config(is_tls).await?).https_or_http().enable_http1();
+
     let mut request = Request::get(uri.path_and_query().map_or("/", PathAndQuery::as_str))
         .header(HOST, uri.authority().map_or("", Authority::as_str))
         .header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")))
@@ -75,6 +78,7 @@ async fn fetch_status(url: &HeartbeatUrl) -> Result<StatusCode, BoxError> {
     if let Some(authorization) = url.authorization() {
         request = request.header(AUTHORIZATION, authorization.reveal());
     }
+
     let stream = match proxy {
         None => https.wrap_connector(tcp).oneshot(uri.clone()).await?,
         Some(proxy) if is_tls => {
@@ -93,13 +97,16 @@ async fn fetch_status(url: &HeartbeatUrl) -> Result<StatusCode, BoxError> {
             https.wrap_connector(tcp).oneshot(proxy.uri().clone()).await?
         }
     };
+
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
     let response = sender.send_request(request.body(String::new())?);
+
     // The connection runs in this future, so that the timeout closes it too. Its errors also fail the response.
     let connection = async move {
         let _ = connection.await;
         std::future::pending().await
     };
+
     let status = async {
         let (head, body) = response.await?.into_parts();
         let body = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;
@@ -107,6 +114,7 @@ async fn fetch_status(url: &HeartbeatUrl) -> Result<StatusCode, BoxError> {
         let disguised = DISGUISED_STATUSES.iter().find(|(text, _)| body.trim_ascii().eq_ignore_ascii_case(text));
         Ok(disguised.map_or(head.status, |(_, status)| *status))
     };
+
     tokio::select! {
         status = status => status,
         never = connection => never,

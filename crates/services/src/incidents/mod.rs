@@ -64,8 +64,11 @@ impl IncidentService {
         lock: Arc<DatabaseLock>,
     ) -> std::io::Result<Self> {
         let journal = Arc::new(IncidentJournal::load(&context));
-        let ((stop, stopped), (end, ended)) = (mpsc::channel(), oneshot::channel());
-        let (own_context, own_journal) = (context.clone(), journal.clone());
+        let (stop, stopped) = mpsc::channel();
+        let (end, ended) = oneshot::channel();
+
+        let own_context = context.clone();
+        let own_journal = journal.clone();
         std::thread::Builder::new().name("incidents".into()).spawn(move || {
             let mut recorder = Recorder::new(&own_context, &own_journal, &lock);
             let mut is_stopped = false;
@@ -74,6 +77,7 @@ impl IncidentService {
                 is_stopped = stopped.recv_timeout(LOOK_INTERVAL) != Err(RecvTimeoutError::Timeout);
                 recorder.look(begun.elapsed().saturating_sub(LOOK_INTERVAL));
             }
+
             drop(recorder);
             drop(own_context);
             let _ = end.send(());
@@ -82,6 +86,7 @@ impl IncidentService {
             context,
             view,
             journal,
+
             others: Mutex::default(),
             thread: Mutex::new(Some(RecorderThread { stop, ended })),
         })
@@ -97,12 +102,14 @@ impl IncidentService {
 
     /// Returns the evidence of this server, and the last evidence of the other members.
     fn cluster_evidence(&self) -> ClusterEvidence {
-        let (own, view) = (self.journal.evidence(), self.view.latest());
+        let own = self.journal.evidence();
+        let view = self.view.latest();
         let mut others = self.others.lock();
         if let Some(view) = &view {
             others.retain(|id, _| view.members().any(|member| member.listed.id == *id));
             for evidence in others.values_mut() {
-                (evidence.is_outdated, evidence.slow_sync_ms) = (true, None);
+                evidence.is_outdated = true;
+                evidence.slow_sync_ms = None;
             }
             others.extend(view.statuses.iter().filter_map(|(id, status)| Some((id.clone(), status.evidence.clone()?))));
         }
@@ -126,7 +133,8 @@ impl IncidentService {
 
     /// Returns the slow disks of the cluster, and whether this server has seen too many elections since it started.
     pub(crate) fn problems(&self) -> Vec<HealthProblem> {
-        let (cluster, started) = (self.cluster_evidence(), self.context.started);
+        let cluster = self.cluster_evidence();
+        let started = self.context.started;
         let since = clock::now().checked_sub(problem_window()).map_or(started, |since| since.max(started));
         let invocation = &self.context.config.invocation;
         incident::problems(&cluster.servers, &incident::explain(&cluster), clock::unix_millis(since), invocation)

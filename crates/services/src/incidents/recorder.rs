@@ -79,7 +79,7 @@ impl<'a> Recorder<'a> {
             self.add_fault(fault, failing_for);
         }
         if has_changed_leader || failure.is_some() || !self.syncs.is_empty() {
-            self.follow_syncs(pid.filter(|_| !is_suspended));
+            self.follow_syncs(if is_suspended { None } else { pid });
         }
     }
 
@@ -131,7 +131,8 @@ impl<'a> Recorder<'a> {
             });
         }
         if child.generation != self.last_generation {
-            (self.last_generation, self.process) = (child.generation, Some((child.generation, child.tail.clone())));
+            self.last_generation = child.generation;
+            self.process = Some((child.generation, child.tail.clone()));
         }
         (child.pid, child.state)
     }

@@ -39,10 +39,12 @@ diagnostic!(NoKeyGiven => RequestRefused("choose a key from the list"));
 
 /// Lists one page of keys. The keys of a snapshot are also compared with the live data, if etcd responds.
 pub async fn list(service: &KeyService, request: ListKeysRequest) -> Result<ListKeysResponse, AppError> {
-    let (prefix, after) = (unescape_key(&request.prefix), unescape_key(&request.after));
+    let prefix = unescape_key(&request.prefix);
+    let after = unescape_key(&request.after);
     if request.from.is_live() {
         return live::with_client(&service.context, |client| list_live(client, prefix, after)).await;
     }
+
     let snapshot = open_snapshot::open(&service.snapshots, &service.cache, &request.from).await?;
     let read = move |snapshot: &OpenSnapshot| {
         let is_selected = |key: &[u8]| key.starts_with(&prefix) && key > after.as_slice();
@@ -53,15 +55,19 @@ pub async fn list(service: &KeyService, request: ListKeysRequest) -> Result<List
         Ok((page, counts.transpose().map_err(KeysUnreadable)?))
     };
     let (page, counts) = snapshot.read(&service.snapshots, read).await?;
-    let (mut items, mut digests) = (Vec::new(), BTreeMap::new());
+
+    let mut items = Vec::new();
+    let mut digests = BTreeMap::new();
     for (key, (SnapshotValue { mod_revision, length, content, .. }, preview)) in page.keys {
         items.push(ListedKey { key: escape_key(&key), mod_revision, size: length, preview, live: None });
         digests.insert(key, content);
     }
+
     let compared = live::with_client(&service.context, |client| compare_with_live(client, digests)).await;
     for (item, state) in items.iter_mut().zip(compared.iter().flatten()) {
         item.live = Some(*state);
     }
+
     Ok(ListKeysResponse {
         from: snapshot.key_source(),
         recorded: snapshot.recorded(),
@@ -81,13 +87,20 @@ fn to_listed_folders(folders: BTreeMap<Vec<u8>, u64>) -> Vec<ListedFolder> {
 
 /// Finds the first folders below `prefix`. A large folder is counted by etcd and then skipped, so it is never read.
 async fn live_folders(client: &EtcdClient, prefix: &[u8]) -> Result<BTreeMap<Vec<u8>, u64>, LiveReadError> {
-    let (mut folders, mut after) = (BTreeMap::<Vec<u8>, u64>::new(), Vec::new());
+    let mut folders = BTreeMap::<Vec<u8>, u64>::new();
+    let mut after = Vec::new();
     for _ in 0..MAX_FOLDERS {
         let page = client.list_page(prefix, &after, FOLDER_SEARCH_KEYS).await?;
         for folder in page.keys.iter().filter_map(|key| browse_page::folder_of(key, prefix)) {
             *folders.entry(folder.to_vec()).or_default() += 1;
         }
-        let Some(last) = page.keys.last().filter(|_| page.count > page.keys.len() as u64) else { break };
+
+        let has_more = page.count > page.keys.len() as u64;
+        if !has_more {
+            break;
+        }
+
+        let Some(last) = page.keys.last() else { break };
         after.clone_from(last);
         if let Some(folder) = browse_page::folder_of(last, prefix) {
             folders.insert(folder.to_vec(), client.list_page(folder, &[], 1).await?.count);
@@ -147,7 +160,8 @@ pub async fn history(service: &KeyService, request: KeyHistoryRequest) -> Result
     if key.is_empty() {
         return Err(NoKeyGiven.into());
     }
-    let (before, limit) = (request.before.unwrap_or(i64::MAX), request.limit.min(MAX_CHANGES));
+    let before = request.before.unwrap_or(i64::MAX);
+    let limit = request.limit.min(MAX_CHANGES);
     if request.from.is_live() {
         return live::with_client(&service.context, move |client| live_history(client, key, before, limit)).await;
     }

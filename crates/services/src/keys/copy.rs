@@ -62,7 +62,8 @@ pub async fn run(service: &KeyService, request: CopyKeysRequest) -> Result<CopyK
     let snapshot = open_snapshot::open(&service.snapshots, &service.cache, &request.from).await?;
     let selection = request.clone();
     let keys = snapshot.read(&service.snapshots, move |snapshot| select_keys(snapshot, &selection)).await?;
-    let (context, job) = (Arc::clone(&service.context), JobControl::default());
+    let context = Arc::clone(&service.context);
+    let job = JobControl::default();
     let cancel_on_shutdown = job.clone();
     let mut copying = std::pin::pin!(blocking(move || plan_and_write(&context, &snapshot, keys, &request, &job)));
     tokio::select! {
@@ -93,12 +94,15 @@ fn select_keys(snapshot: &OpenSnapshot, request: &CopyKeysRequest) -> Result<Sel
         // Do not require a checksum, because a raw copy of a database has none.
         verify::verify(&snapshot.file.path, VerifyOptions { skip_hash: true }, &mut |_, _| CONTINUE)?;
     }
-    let (undone, selection) = (undone_revision(snapshot, request), selection(request));
+
+    let undone = undone_revision(snapshot, request);
+    let selection = selection(request);
     let is_changed =
         (request.deleted || request.revert).then(|| browse_page::changed_in(&snapshot.file, undone, request.deleted));
     let is_changed = is_changed.transpose().map_err(KeysUnreadable)?;
     let is_selected =
         |key: &[u8]| selection.contains(key) && is_changed.as_ref().is_none_or(|is_changed| is_changed(key));
+
     let keys_at = |revision| -> Result<_, AppError> {
         let page = browse_page::first_keys(&snapshot.file, is_selected, revision, MAX_KEYS, |saved, _| saved);
         let page = page.map_err(KeysUnreadable)?;
@@ -108,11 +112,14 @@ fn select_keys(snapshot: &OpenSnapshot, request: &CopyKeysRequest) -> Result<Sel
             Ok(page.keys)
         }
     };
+
     let earlier = keys_at(request.revision)?;
     if earlier.is_empty() {
-        let (snapshot, selection) = (snapshot.name().to_owned(), escape_control(&request.prefix));
+        let snapshot = snapshot.name().to_owned();
+        let selection = escape_control(&request.prefix);
         return Err(CopyKeysError::NoKeys { snapshot, selection }.into());
     }
+
     Ok(SelectedStates { earlier, until: request.revert.then(|| keys_at(Some(undone))).transpose()? })
 }
 
@@ -136,13 +143,17 @@ fn plan_and_write(
         (false, true) => RepairPolicy::Overwrite,
         (false, false) => RepairPolicy::CopyMissing,
     };
+
     let destination = CopyDestination::Own(vec![ListenAddresses::local_client_url(&context.config)]);
     let mut writer = KeyWriter::connect(&context.config, destination, job)?;
+
     let selected: std::collections::BTreeSet<_> = earlier.keys().cloned().collect();
     let mut plan = RepairPlan::new(policy, &selection(request), earlier, until.as_ref(), &mut writer)?;
     plan.leased.retain(|key| selected.contains(key));
     plan.check_quota(|| Some((context.facts().ok()?.db_in_use.unsigned_abs(), context.quota())));
-    let (values, checksum): (&dyn ValueSource, _) = (&snapshot.file, plan.checksum());
+
+    let values: &dyn ValueSource = &snapshot.file;
+    let checksum = plan.checksum();
     let first = plan.preview(request.show_values.then_some(values), &mut writer)?;
     let mut summary = CopyBackSummary {
         snapshot: snapshot.name().to_owned(),
@@ -151,6 +162,7 @@ fn plan_and_write(
         dry_run: request.plan != checksum,
         ..plan.summary()
     };
+
     if summary.dry_run {
         plan.count_dry_run(&mut summary);
     } else {
@@ -165,6 +177,7 @@ fn plan_and_write(
         );
         written?;
     }
+
     let listed = |keys: &[Vec<u8>]| keys.iter().take(MAX_LISTED_KEYS).map(|key| escape_key(key)).collect();
     Ok(CopyKeysResponse {
         from: snapshot.key_source(),

@@ -98,19 +98,23 @@ pub(super) async fn open(
     if let Some(snapshot) = reuse(cache, from) {
         return Ok(snapshot);
     }
+
     let _turn = service.reading.lock().await;
     // Close the previous snapshot first, so that the disk does not have to hold both.
     let previous = cache.0.lock().take();
     blocking(move || drop(previous)).await?;
     remove_stale_downloads(service).await?;
+
     let with_hint = |failure| with_key_hint(failure, &from.source);
     let found = find_snapshot_or_moment(service, &from.source).await.map_err(with_hint)?;
+
     let path = found.path.clone();
     let unpack = move || -> Result<_, AppError> {
         let file = file::open(&path)?;
         Ok((browse::revision_range(&file).map_err(KeysUnreadable)?.newest, file))
     };
     let (revision, file) = found.source.checked(blocking(unpack).await?).await.map_err(with_hint)?;
+
     let handle = random_hex().map_err(system_error("get random numbers"))?;
     let snapshot = Arc::new(OpenSnapshot { handle: handle.clone(), file, revision, found });
     *cache.0.lock() = Some(KeptSnapshot { snapshot: Arc::clone(&snapshot), last_used: clock::monotonic() });

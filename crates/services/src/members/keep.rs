@@ -24,10 +24,12 @@ pub async fn keep(
 ) -> Result<KeepMembersResponse, MembersError> {
     let _turn = service.changing.try_lock().map_err(|_| MembersError::Busy)?;
     service.check_changeable()?;
+
     let (mut view, mut client) = query_members(&service.context, STATUS_TIMEOUT).await?;
     view.load_faults(&service.context).await;
     let surplus = plan_removals(&view, &request)?;
     let outdated = outdated_removals(&mut client, &view, &request.nodes).await?;
+
     let nodes_that = |may_return: bool| {
         let changed = outdated.iter().filter(|(_, removal)| removal.may_return == may_return);
         let nodes: std::collections::BTreeSet<&String> = changed.map(|(_, removal)| &removal.node).collect();
@@ -41,16 +43,20 @@ pub async fn keep(
         snapshot: None,
         done: !request.dry_run,
     };
+
     if request.dry_run {
         return Ok(response);
     }
+
     if !surplus.is_empty() && !request.no_snapshot {
         progress("saving", 0, 0);
         response.snapshot = Some(save_snapshot_before_removal(service, progress.clone()).await?);
     }
+
     for (member, removal) in &outdated {
         removals::announce(&mut client, *member, removal).await.map_err(MembersError::Announce)?;
     }
+
     for member in surplus {
         progress("removing", 0, 0);
         Box::pin(remove_now(service, member, false)).await?;

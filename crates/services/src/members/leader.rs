@@ -44,7 +44,9 @@ pub async fn move_leader(service: &MembersService, request: MoveLeaderRequest) -
     if !target.serves() {
         return refused("it is unreachable");
     }
-    if let Some(stall) = target.faults.stall.filter(|_| target.id() != view.leader) {
+    if let Some(stall) = target.faults.stall
+        && target.id() != view.leader
+    {
         return refused(stall.evidence());
     }
     transfer(&service.context, &view, target).await
@@ -132,12 +134,14 @@ async fn try_move_before_stop(context: &ServerContext) -> Result<(), MembersErro
     if view.leader != view.own {
         return Ok(());
     }
+
     view.load_faults_within(context, context.config.peer_timeout(2 * FAULTS_BEFORE_STOP_TIMEOUT) / 2).await;
     let mut candidates = view.members.clone();
     loop {
         let Some(target) = membership::successor(&candidates, view.own).cloned() else {
             return Err(MembersError::NoSuccessor);
         };
+
         if let Ok(Ok(())) =
             tokio::time::timeout(context.config.peer_timeout(TAKE_OVER_TIMEOUT), client.move_leader(target.id())).await
         {
@@ -149,6 +153,7 @@ async fn try_move_before_stop(context: &ServerContext) -> Result<(), MembersErro
             });
             return Ok(());
         }
+
         candidates.retain(|member| member.id() != target.id());
     }
 }

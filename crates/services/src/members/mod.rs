@@ -155,7 +155,8 @@ impl MembershipView {
         let credentials = ControlCredentials::of_launcher(&context.data).await.ok();
         let ask = async |member: &Member| {
             let from_launcher = async {
-                let (url, credentials) = (context.directory.control_url(&member.listed.id)?, credentials.as_ref()?);
+                let url = context.directory.control_url(&member.listed.id)?;
+                let credentials = credentials.as_ref()?;
                 let get =
                     async { RemoteConnection::open(&url, credentials).await?.get(endpoints::POLLED_STATUS).await };
                 with_timeout(context.config.peer_timeout(members::STATUS_TIMEOUT), &url, get).await.ok()

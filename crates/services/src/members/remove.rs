@@ -61,6 +61,7 @@ pub async fn remove(
         return remove_stopped_from_roster(service, &request).await;
     }
     service.check_changeable()?;
+
     let (mut view, mut client) = query_members(&service.context, STATUS_TIMEOUT).await?;
     view.load_faults(&service.context).await;
     let member = match target {
@@ -72,6 +73,7 @@ pub async fn remove(
             selected => selected?,
         },
     };
+
     let effect = check_quorum_effect(&view.members, member)?;
     let mut removed = RemoveMemberResponse {
         node: member.node.clone(),
@@ -86,13 +88,16 @@ pub async fn remove(
         is_stopped: false,
         done: false,
     };
+
     if request.dry_run {
         return Ok(removed);
     }
+
     if !request.no_snapshot {
         progress("saving", 0, 0);
         removed.snapshot = Some(save_snapshot_before_removal(service, progress.clone()).await?);
     }
+
     progress("removing", 0, 0);
     let (new_leader, is_recorded) = Box::pin(remove_now(service, member, request.may_return)).await?;
     removed.new_leader = new_leader;
@@ -109,6 +114,7 @@ async fn remove_stopped_from_roster(
     let (view, mut client) = query_members(&service.context, STATUS_TIMEOUT).await?;
     let listed: Vec<_> = view.members.iter().map(|member| member.listed.clone()).collect();
     let ServerRoster { stopped, mut obsolete } = roster::read(&mut client, &listed).await?;
+
     let Some(server) = stopped.into_iter().find(|entry| entry.node == request.node || entry.member_id == request.node)
     else {
         view.select(&request.node)?;
@@ -118,12 +124,14 @@ async fn remove_stopped_from_roster(
         );
         return Err(ErrorReport { message, ..ErrorReport::of(&MembersError::SharesDatabase) }.into());
     };
+
     if !request.dry_run {
         // Also delete the obsolete entries, because an older entry of the same server would otherwise appear in the
         // roster.
         obsolete.push(server.member_id.clone());
         roster::delete_entries(&mut client, &obsolete).await?;
     }
+
     let unchanged = Some(quorum_summary(ClusterSize::of(&view.members)));
     Ok(RemoveMemberResponse {
         node: server.node,
@@ -177,12 +185,14 @@ pub(super) async fn remove_now(
     let (mut view, own) = query_members(context, STATUS_TIMEOUT).await?;
     view.load_faults(context).await;
     let mut client = client_for_removal(service, &view, own, member).await?;
+
     // Use a linearizable read, because the local member list may be stale.
     let listed = client.linearizable_member_list().await.map_err(MembersError::List)?;
     if listed.len() != view.members.len() || listed.iter().any(|listed| view.member(listed.number()).is_none()) {
         return Err(MembersError::Changed);
     }
     check_quorum_effect(&view.members, member)?;
+
     let removal = MemberRemoval {
         node: member.node.clone(),
         by: RemovedBy::Person,
@@ -200,13 +210,18 @@ pub(super) async fn remove_now(
         }
         announced => announced.map_err(MembersError::Announce)?,
     }
+
     let removed = async {
         faults::point("member::before_move").map_err(MembersError::Step)?;
         let successor = membership::successor(&view.members, member.id());
-        let new_leader = match successor.filter(|_| view.leader == member.id()) {
-            Some(successor) => Some(leader::transfer(context, &view, successor).await?.to.node),
-            None => None,
+        let new_leader = if let Some(successor) = successor
+            && view.leader == member.id()
+        {
+            Some(leader::transfer(context, &view, successor).await?.to.node)
+        } else {
+            None
         };
+
         faults::point("member::before_remove").map_err(MembersError::Step)?;
         apply_change(MembershipChange::Remove(member.id()), &mut client).await?;
         Ok(new_leader)
@@ -219,9 +234,11 @@ pub(super) async fn remove_now(
         }
         done => done,
     };
+
     match done {
         Ok(new_leader) => {
-            let (node, id) = (&removal.node, &member.listed.id);
+            let node = &removal.node;
+            let id = &member.listed.id;
             tracing::warn!(event = "member-removed", node, id, may_return, "the member was removed from the cluster");
             if member.is_self {
                 record_own_removal(service, &removal).await;
@@ -251,9 +268,12 @@ async fn client_for_removal(
     member: &Member,
 ) -> Result<EtcdClient, MembersError> {
     let other = membership::successor(&view.members, member.id());
-    match other.filter(|_| member.is_self) {
-        Some(other) => members::connect_to(&service.context.data, &other.listed).await.map_err(MembersError::List),
-        None => Ok(own),
+    if let Some(other) = other
+        && member.is_self
+    {
+        members::connect_to(&service.context.data, &other.listed).await.map_err(MembersError::List)
+    } else {
+        Ok(own)
     }
 }
 
@@ -265,7 +285,8 @@ async fn is_gone(client: &mut EtcdClient, member: u64) -> bool {
 
 /// Records the removal of this server's own member in the cluster record, so that the server does not start again.
 async fn record_own_removal(service: &MembersService, removal: &MemberRemoval) {
-    let (data, removal) = (service.context.data.clone(), removal.clone());
+    let data = service.context.data.clone();
+    let removal = removal.clone();
     if let Ok(Err(error)) = blocking(move || record_file::record_removal(&data, &removal)).await {
         log_failure!(error, ErrorReport::of(&error), "cannot record this server's removal");
     }
@@ -287,22 +308,28 @@ async fn allow_return(
     view: &MembershipView,
     request: &RemoveMemberRequest,
 ) -> Result<RemoveMemberResponse, MembersError> {
-    let id = u64::from_str_radix(&request.node, 16).ok().filter(|_| request.node.len() >= MIN_ID_DIGITS);
+    let may_be_id = request.node.len() >= MIN_ID_DIGITS;
+    let id = if may_be_id { u64::from_str_radix(&request.node, 16).ok() } else { None };
+
     let all = removals::read_all(client).await.map_err(MembersError::List)?;
     let named = all.into_iter().filter(|(member, removal)| {
         view.member(*member).is_none() && (removal.node == request.node || Some(*member) == id)
     });
     let recorded = named.max_by(|(_, one), (_, other)| one.at.cmp(&other.at));
+
     let unrecorded = || {
-        let (node, at) = (String::new(), clock::rfc3339(clock::now()));
+        let node = String::new();
+        let at = clock::rfc3339(clock::now());
         let member = id.filter(|member| view.member(*member).is_none())?;
         Some((member, MemberRemoval { node, by: RemovedBy::Person, may_return: true, at }))
     };
     let (member, removal) = recorded.or_else(unrecorded).ok_or_else(|| view.not_found(&request.node))?;
+
     let removal = MemberRemoval { may_return: true, ..removal };
     if !request.dry_run {
         removals::announce(client, member, &removal).await.map_err(MembersError::Announce)?;
     }
+
     Ok(RemoveMemberResponse {
         node: removal.node,
         id: format!("{member:x}"),

@@ -68,17 +68,20 @@ async fn decide_and_apply(service: &RestoreService, size: u64) -> Result<(), App
         service.set_decided();
         return Ok(());
     };
+
     tracing::warn!(
         event = "restore-trying",
         operation = record.operation,
         snapshot = record.snapshot,
         "testing the restored data; clients are blocked until the servers decide whether to keep it"
     );
+
     let deciding = DecisionLoop { service, limit: health_timeout(size), record, is_reported: AtomicBool::new(false) };
     let decision = tokio::select! {
         decision = deciding.decide() => decision?,
         never = watch_etcd(service, &deciding.record.operation) => match never {},
     };
+
     let operation = deciding.record.operation.clone();
     match decision {
         RestoreDecision::Commit => {
@@ -93,12 +96,14 @@ async fn decide_and_apply(service: &RestoreService, size: u64) -> Result<(), App
                 Ok::<_, AppError>(is_for_others)
             })
             .await??;
+
             if is_for_others {
                 // With a shared database, clients are only served after the next start has written the restored data to
                 // that database.
                 service.send_command(LauncherCommand::StartAgain);
                 return Ok(());
             }
+
             service.set_decided();
             service.context.trigger_health_check();
             tracing::warn!(
@@ -161,15 +166,18 @@ impl DecisionLoop<'_> {
             let ordered = self.service.requested_decision(&self.record.operation);
             let takes_over = ordered.as_ref().is_some_and(|ordered| ordered.decision == RestoreDecision::Commit);
             let is_coordinator = *own == self.record.coordinator || takes_over;
+
             let answers = self.service.broadcast(&self.record, &VoteMessage::Report).await?;
             if let Some(decision) = answers.values().find_map(|answer| answer.voter.decided) {
                 return self.announce_decision(decision).await;
             }
+
             let sizes = (self.record.participants.len(), self.record.members);
             if !plan::can_stay(sizes, self.service.forgotten.load(Ordering::Relaxed)) {
                 tracing::warn!(operation = self.record.operation, "most servers have no record of this restore");
                 return self.announce_decision(RestoreDecision::RollBack).await;
             }
+
             for node in self.record.participants.keys() {
                 let step = match answers.get(node).map(|answer| &answer.etcd) {
                     Some(RestoredEtcdStatus::Passed) => "etcd is healthy on the new data",
@@ -179,6 +187,7 @@ impl DecisionLoop<'_> {
                 };
                 self.service.set_progress(node, step, 0, 0);
             }
+
             heard.extend(answers.keys().map(|node| (node.clone(), clock::monotonic())));
             // Unreachable servers only matter if the responding servers are not a majority.
             let is_majority = answers.len() > self.record.members / 2;
@@ -186,13 +195,16 @@ impl DecisionLoop<'_> {
                 tracing::warn!(operation = self.record.operation, "the cluster was recovered without this restore");
                 return self.announce_decision(RestoreDecision::RollBack).await;
             }
+
             let is_silent = |(_, heard): &(&String, &Instant)| !is_majority && heard.elapsed() >= UNREACHABLE_THRESHOLD;
             self.service.set_unreachable_nodes(heard.iter().filter(is_silent).map(|(node, _)| node.clone()).collect());
+
             if is_coordinator && answers.values().any(|answer| !answer.voter.has_stopped) {
                 // Repeat the stop request, because it has not reached every server.
                 let stop = RestoreOperationRequest { operation: self.record.operation.clone() };
                 self.service.post_to_others(&self.record.participants, endpoints::STOP_FOR_RESTORE, &stop).await?;
             }
+
             if let Some(wanted) = self.decision_to_propose(is_coordinator, ordered, &answers, begun, &heard).await? {
                 if let Some(decision) = self.run_ballot(wanted, &answers).await? {
                     return self.announce_decision(decision).await;
@@ -201,6 +213,7 @@ impl DecisionLoop<'_> {
                 backoff.wait().await;
                 continue;
             }
+
             // Poll slowly until the local etcd is healthy. There is nothing to decide before then, and etcd needs the
             // CPU.
             let poll = if is_coordinator && self.service.is_restored_etcd_healthy() {
@@ -241,6 +254,7 @@ impl DecisionLoop<'_> {
         let silence = unreachable_timeout();
         let is_silent = |node: &String| heard.get(node).is_some_and(|heard| heard.elapsed() >= silence);
         let exclude = ordered.as_ref().map(|ordered| ordered.exclude.clone()).unwrap_or_default();
+
         let why = if ordered.is_some_and(|ordered| ordered.decision == RestoreDecision::RollBack) {
             "an operator undid the restore before it was decided".into()
         } else if is_coordinator {
@@ -260,10 +274,12 @@ impl DecisionLoop<'_> {
         } else {
             return Ok(None);
         };
+
         let failure = ErrorReport::of(&RestoreRolledBack(why));
         if !self.is_reported.swap(true, Ordering::Relaxed) {
             log_failure!(error, failure.clone(), "rolling back the restore of all servers");
         }
+
         let record = |record: &mut VoteRecord| record.failure = record.failure.take().or(Some(failure));
         self.service.change_record(&self.record.operation, record).await?;
         Ok(Some(RestoreDecision::RollBack))

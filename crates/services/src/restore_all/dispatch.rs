@@ -58,9 +58,12 @@ async fn prepare_all(
     job: &JobControl,
 ) -> Result<PrepareResponse, AppError> {
     let credentials = ControlCredentials::of_launcher(&state.context.data).await?;
+
     let mut others = JoinSet::new();
     for server in request.servers.iter().filter(|server| server.node != request.coordinator) {
-        let (server, credentials, request) = (server.clone(), credentials.clone(), request.clone());
+        let server = server.clone();
+        let credentials = credentials.clone();
+        let request = request.clone();
         let service = state.restore.clone();
         others.spawn(async move {
             let report = |step: &str, done, total| service.set_progress(&server.node, step, done, total);
@@ -75,13 +78,18 @@ async fn prepare_all(
             (server.node, prepared)
         });
     }
-    let (service, node, for_client) = (state.restore.clone(), request.coordinator.clone(), job.clone());
+
+    let service = state.restore.clone();
+    let node = request.coordinator.clone();
+    let for_client = job.clone();
     let job = &job.reporting_to(Arc::new(move |step, done, total| {
         service.set_progress(&node, step, done, total);
         for_client.report(step, done, total);
     }));
+
     let own = prepare::prepare(&state.restore, request, Some(local), job).await?;
     state.restore.set_progress(&request.coordinator, PREPARED_STEP, 0, 0);
+
     loop {
         let prepared = tokio::select! {
             prepared = others.join_next() => prepared,
@@ -89,6 +97,7 @@ async fn prepare_all(
         };
         let Some(prepared) = prepared else { break };
         let Ok((node, prepared)) = prepared else { continue };
+
         let prepared = prepared.map_err(|failure| RestoreAllError::NotPrepared {
             node: node.clone(),
             report: Box::new(ErrorReport::of(&failure)),
@@ -98,6 +107,7 @@ async fn prepare_all(
             return Err(RestoreAllError::DataDiffers { node }.into());
         }
     }
+
     preload_prepared(&state.context.data, job).await;
     state.restore.set_progress(&request.coordinator, PREPARED_STEP, 0, 0);
     Ok(own)

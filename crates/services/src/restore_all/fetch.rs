@@ -66,13 +66,16 @@ pub(super) async fn ask_others(
     if snapshot.contains('/') || is_in_bucket {
         return Ok(ServerAnswers::default());
     }
+
     job.report("looking for the snapshot on the other servers", 0, 0);
     let operation = hex::encode(random::random_bytes::<16>().map_err(system_error("generate random numbers"))?);
     let request = LocateRequest { operation: operation.clone(), snapshot: snapshot.clone() };
     let others = servers.iter().filter(|server| server.node != service.context.config.node_name);
     let urls: BTreeMap<_, _> = others.map(|server| (server.node.clone(), server.control_url.clone())).collect();
-    let (data, targets) = (&service.context.data, urls.clone().into_iter().collect::<Vec<_>>());
+    let data = &service.context.data;
+    let targets = urls.clone().into_iter().collect::<Vec<_>>();
     let mut answers = post_to_all(data, targets, endpoints::LOCATE_SNAPSHOT, &request, SEARCH_TIMEOUT).await?;
+
     let mut all = ServerAnswers::default();
     for (node, url) in urls {
         match answers.remove(&node) {
@@ -120,7 +123,8 @@ pub async fn locate(
         resolved => resolved?,
     };
     let Some(LocatedSnapshot::Local(path)) = resolved.snapshot() else { return Ok(None) };
-    let (path, notes) = (path.clone(), resolved.notes.clone());
+    let path = path.clone();
+    let notes = resolved.notes.clone();
     let file = path.clone();
     let found = blocking(move || describe_offer(&file, notes)).await?;
     let offered = OfferedSnapshot { operation: request.operation, path };
@@ -129,7 +133,8 @@ pub async fn locate(
 }
 
 fn describe_offer(path: &Path, notes: Vec<String>) -> FoundSnapshot {
-    let (name, listed) = (path.file_name().unwrap_or_default().to_string_lossy().into_owned(), list::at(path));
+    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let listed = list::at(path);
     let (size, created) = listed.as_ref().map_or((0, 0), |listed| (listed.size, listed.created));
     let manifest = listed.and_then(|listed| listed.manifest);
     FoundSnapshot {

@@ -46,19 +46,23 @@ pub(super) async fn find(
     if let Some(given) = request.file_key.as_ref().filter(|key| header.accepts(key)) {
         return Ok(Some(given.clone()));
     }
+
     let with_own_keys = async || {
-        let (header, dir) = (header.clone(), dir(&state.snapshots));
+        let header = header.clone();
+        let dir = dir(&state.snapshots);
         blocking(move || load_keys(&dir).file_key(&header).ok()).await
     };
     if let Some(key) = with_own_keys().await? {
         return Ok(Some(key));
     }
+
     let participants = servers.iter().map(|server| (server.node.clone(), server.control_url.clone())).collect();
     let asked = SnapshotHeader { header: Some(header.clone()) };
     let answers = state.restore.post_to_others(&participants, endpoints::UNWRAP_FILE_KEY, &asked).await?;
     if let Some(key) = answers.into_values().flatten().flatten().find(|key| header.accepts(key)) {
         return Ok(Some(key));
     }
+
     let from_bucket = async {
         let store = manage::stores(&state.snapshots, request.s3.clone()).ok()?.remote(false).await.ok()??;
         key_files::learn_from_bucket(&store.bucket).await.ok()
@@ -92,6 +96,7 @@ pub(super) fn with_restore_hint(failure: AppError, request: &RestoreRequest, dat
     if failure.code() != ErrorCode::SnapshotKeyMissing {
         return failure;
     }
+
     let name = shell::quote(&escape_control(&request.snapshot));
     // A sandboxed server may be unable to read other directories.
     let file = shell::quote_path(&data.server().join("exported.db"));
@@ -101,6 +106,7 @@ pub(super) fn with_restore_hint(failure: AppError, request: &RestoreRequest, dat
              afterwards: quorate restore {file}"
         )
     };
+
     let next = if is_moment(&request.snapshot) {
         format!("export the moment with the private key of a recipient: {}", export("--identity"))
     } else if request.file_key.is_some() {
@@ -114,5 +120,6 @@ pub(super) fn with_restore_hint(failure: AppError, request: &RestoreRequest, dat
             export("--token-file")
         )
     };
+
     failure.to_report().with_next(with_given_flags(&next)).into()
 }

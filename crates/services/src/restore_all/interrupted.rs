@@ -41,17 +41,21 @@ async fn resolve_prepared_restore(service: &RestoreService) -> Result<(), AppErr
         if !service.is_coordinating(&record.operation) && !service.is_stopping_for(&record.operation) {
             let report = VoteRequest { operation: record.operation.clone(), message: VoteMessage::Report };
             let answers = service.post_to_others(&record.participants, endpoints::VOTE, &report).await?;
+
             let is_coordinator = record.coordinator == service.context.config.node_name;
             if answers.get(&record.coordinator).is_some_and(Result::is_ok) {
                 heard = clock::monotonic();
             }
             let is_silent = heard.elapsed() >= unreachable_timeout();
+
             let others = || answers.values().flatten().map(|answer| &answer.voter);
-            if let Some(decision) = others().find_map(|voter| voter.decided).filter(|_| record.voter.decided.is_none())
+            if record.voter.decided.is_none()
+                && let Some(decision) = others().find_map(|voter| voter.decided)
             {
                 service.adopt_decision(&record.operation, decision).await?;
                 continue;
             }
+
             match after_interruption(is_coordinator, is_silent, &record.voter, others(), record.participants.len()) {
                 PreparedDataAction::Wait => {}
                 PreparedDataAction::Try => service.send_command(LauncherCommand::TryRestored(record.operation.clone())),
@@ -70,6 +74,7 @@ async fn resolve_prepared_restore(service: &RestoreService) -> Result<(), AppErr
                 }
             }
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())

@@ -31,7 +31,8 @@ pub(super) async fn check(
     if outdated.is_empty() {
         return Ok(());
     }
-    let (path, job) = (path.to_path_buf(), job.clone());
+    let path = path.to_path_buf();
+    let job = job.clone();
     let read = move || -> Result<SnapshotTraits, AppError> {
         let snapshot = file::open(&path)?;
         Ok(SnapshotTraits {

@@ -108,18 +108,22 @@ async fn coordinate(
     // The snapshot may be downloaded from S3 or from another server.
     let _downloads = DownloadsGuard(&state.context.data);
     state.restore.clear_progress();
+
     job.report("contacting the other servers", 0, 0);
     if let Some(operation) = &request.undo {
         shared_database::check_undo(state, operation).await?;
     }
     let participants = participants::find(state, request).await?;
     let request = &RestoreRequest { without_quorum: participants.without_quorum, ..request.clone() };
+
     let source = tokio::select! {
         found = source::resolve(state, request, &participants.servers, job) => found?,
         () = job.cancelled() => return Err(IsolatedEtcdError::Cancelled.into()),
     };
+
     let plan = Box::pin(restore_from(state, request, participants, &source, job)).await;
     let plan = source.record_if_corrupt(&state.context.data, plan).await?;
+
     if request.dry_run && (request.preview || request.stages_backup) {
         source.stage(&state.restore.staged);
     }
@@ -136,10 +140,12 @@ async fn restore_from(
 ) -> Result<RestorePlan, AppError> {
     let size = std::fs::metadata(&source.backup.path).map_or(0, |found| found.len());
     let mut plan = draft_plan(state, request, &participants, source, size).await?;
+
     let had_auth = contents::serves_with_auth(state).await;
     if request.undo.is_none() {
         mixed_versions::check(participants.outdated.clone(), request, &source.backup.path, job).await?;
     }
+
     let data = if request.dry_run {
         Box::pin(dry_run(state, request, source, &mut plan, job)).await?
     } else {
@@ -147,6 +153,7 @@ async fn restore_from(
         plan.operation = Some(preparation.operation.clone());
         dispatch::prepare_and_stop(state, &preparation, source.for_build(), job).await?
     };
+
     let PrepareResponse { revision, keys, dropped, has_kubernetes_keys: kubernetes, .. } = data;
     let auth = authentication::change(&state.context.config, had_auth, data.is_auth_enabled);
     plan.notes.extend(dropped.note().into_iter().chain(auth.note()));
@@ -164,8 +171,10 @@ async fn draft_plan(
     size: u64,
 ) -> Result<RestorePlan, AppError> {
     let manifest = source.backup.manifest.as_ref();
-    let (data, seal) = (state.context.data.clone(), manifest.and_then(|manifest| manifest.seal.clone()));
+    let data = state.context.data.clone();
+    let seal = manifest.and_then(|manifest| manifest.seal.clone());
     let note = blocking(move || identity::different_cas_warning(&data, &seal?)).await?;
+
     // A compressed snapshot is smaller than the database that it contains.
     let db_size = manifest.map_or(size, |manifest| manifest.database_size.max(size));
     let own = &state.context.config.node_name;
@@ -184,12 +193,17 @@ async fn draft_plan(
     });
     let roles: Vec<RestoreServer> = restoring.chain(excluded).collect();
     check_room(&roles)?;
+
     let sharing = shared_database::other_sharing_servers(state).await;
     let for_others =
         sharing.as_ref().map(|_| "the other servers will load the restored data from the shared database".to_owned());
     let for_watchers = (state.context.config.revision_bump() == Some(0)).then(|| RESTART_WATCHERS_WARNING.to_owned());
-    let (data, origin, keeps_leases) = (state.context.data.clone(), source.describe(), request.keep_leases);
+
+    let data = state.context.data.clone();
+    let origin = source.describe();
+    let keeps_leases = request.keep_leases;
     let loss = blocking(move || origin.map(|origin| revision::loss_by(&data, &origin, keeps_leases))).await?;
+
     Ok(RestorePlan {
         // Without a quorum, another member may have writes that this member has never applied.
         loss: loss.map(|loss| loss.uncounted_if(request.without_quorum)),
@@ -220,15 +234,19 @@ async fn dry_run(
     plan: &mut RestorePlan,
     job: &JobControl,
 ) -> Result<PrepareResponse, AppError> {
-    let (context, skip_hash) = (&state.context, request.undo.is_some() || request.skip_hash_check);
+    let context = &state.context;
+    let skip_hash = request.undo.is_some() || request.skip_hash_check;
     let (passed, leases) = contents::inspect(source, VerifyOptions { skip_hash }, job)?;
     check_not_empty(passed.keys, request.allow_empty || request.undo.is_some())?;
+
     if !request.preview {
-        let (program, dir) = (&prepare::isolated_program(context), &context.data.db());
+        let program = &prepare::isolated_program(context);
+        let dir = &context.data.db();
         let trying = job.step_reporter("testing the snapshot with an isolated etcd");
         let drill = RestoreDrill { config: &context.config, program, dir, skip_hash };
         drill.run(&source.backup.path, source.backup.manifest.as_ref(), job, trying).await?;
     }
+
     if let Some(origin) = &plan.origin {
         // Without a quorum, the flush would only time out.
         if !request.without_quorum {
@@ -236,15 +254,18 @@ async fn dry_run(
         }
         plan.discards = backup_plan::discarded_changes(search::locator(state, request)?, origin).await;
     }
+
     let bump = revision_bump(state, source.backup.manifest.as_ref()).await?;
     if !bump.is_none() {
         // The real restore computes the bump again, from a later time and revision.
-        let (before, after) = (passed.revision, bump.apply(passed.revision)?);
+        let before = passed.revision;
+        let after = bump.apply(passed.revision)?;
         plan.notes.push(format!(
             "the revision will be bumped from {before} to about {after}, so that clients that watch keys list them \
              again"
         ));
     }
+
     let dropped = if keeps_leases(request) { DroppedLeases::default() } else { leases };
     Ok(PrepareResponse {
         revision: passed.revision,
@@ -266,6 +287,7 @@ async fn prepare_request(
 ) -> Result<PrepareRequest, AppError> {
     let bump = revision_bump(state, source.backup.manifest.as_ref()).await?;
     let no_random = || system_error("generate random numbers");
+
     Ok(PrepareRequest {
         operation: random::random_bytes::<16>().map(hex::encode).map_err(no_random())?,
         coordinator: state.context.config.node_name.clone(),

@@ -50,8 +50,10 @@ pub(super) struct RestoreParticipants {
 /// # Errors
 /// Fails if a server is unreachable and not excluded, or if too many servers are excluded.
 pub(super) async fn find(state: &ServerState, restore: &RestoreRequest) -> Result<RestoreParticipants, AppError> {
-    let (data, config) = (state.context.data.clone(), &state.context.config);
+    let data = state.context.data.clone();
+    let config = &state.context.config;
     let record = blocking(move || record_file::load(&data)).await??.unwrap_or_default();
+
     // Without a quorum, lost members cannot be adopted or removed, so they must not prevent a restore.
     if let Err(refusal) = state.context.require_all_managed("restore the cluster").await {
         if has_quorum(state).await {
@@ -59,6 +61,7 @@ pub(super) async fn find(state: &ServerState, restore: &RestoreRequest) -> Resul
         }
         adopt::require_unmanaged_stopped(&record).await?;
     }
+
     let others = if state.context.binary.datastore.is_shared() {
         // The other servers do not take part, because they load whatever this server writes to the shared database.
         Vec::new()
@@ -66,17 +69,20 @@ pub(super) async fn find(state: &ServerState, restore: &RestoreRequest) -> Resul
         // Without a quorum, the members come from the cluster record.
         other_servers::merge_with_live_members(record.clone(), state.cluster.info().await.ok())
     };
+
     // A member that has just joined may not have published its control URL or its name yet.
     let control_url = |server: &ServerRecord| {
         let published = server.control_url.as_ref().and_then(|url| url.parse::<ServerUrl>().ok());
         published.or_else(|| config.control_url().with_host_of(server.peer_urls.first()?))
     };
     let urls: Vec<ServerUrl> = others.iter().filter_map(control_url).collect();
+
     let own = LocalMemberState { cluster_id: record.cluster_id.clone(), ..LocalMemberState::default() };
     let request = SurveyRequest::of(&record.member_id, &own);
     let mut survey = ClusterSurvey::new(&state.context.config);
     survey.query(&state.context.data, &urls, &[], &request, |_| false).await;
     let answering = survey.urls_in_cluster(&record.cluster_id);
+
     let known = others.into_iter().map(|other| {
         let url = control_url(&other);
         // Identify a member without a name by its address.
@@ -95,24 +101,28 @@ pub(super) async fn find(state: &ServerState, restore: &RestoreRequest) -> Resul
         });
         (node, answering)
     });
+
     let own = NewClusterMember {
         node: config.node_name.clone(),
         name: state.context.member_name.clone(),
         peer_urls: vec![ListenAddresses::peer_url(config)],
         control_url: config.control_url(),
     };
+
     let known: Vec<(String, Option<ReachableMember>)> = known.collect();
     let mut exclude = restore.exclude.clone();
     if restore.exclude_unreachable {
         let silent = known.iter().filter(|(node, answering)| answering.is_none() && !restore.exclude.contains(node));
         exclude.extend(silent.map(|(node, _)| node.clone()));
     }
+
     let allows_minority = restore.without_quorum
         && !exclude.is_empty()
         && !survey.answers().iter().any(|answer| answer.has_quorum)
         && !has_quorum(state).await;
     let mut participants = choose(own, known, &exclude, allows_minority)?;
     check_names(participants.servers.iter().map(|server| server.node.as_str()))?;
+
     let free = |server: &NewClusterMember| {
         let is_own = server.node == config.node_name;
         let free = if is_own {
@@ -123,6 +133,7 @@ pub(super) async fn find(state: &ServerState, restore: &RestoreRequest) -> Resul
         Some((server.node.clone(), free?))
     };
     participants.free = participants.servers.iter().filter_map(free).collect();
+
     let outdated = participants.servers.iter().filter(|server| survey.is_version_0_1_at(&server.control_url));
     participants.outdated = outdated.map(|server| server.node.clone()).collect();
     Ok(participants)
@@ -148,8 +159,10 @@ fn choose(
     if let Some(unknown) = exclude.iter().find(|node| !others.iter().any(|(known, _)| known == *node)) {
         return Err(RestoreAllError::UnknownNode(unknown.clone()));
     }
+
     let members = others.len() + 1;
-    let (mut servers, mut silent) = (vec![own], Vec::new());
+    let mut servers = vec![own];
+    let mut silent = Vec::new();
     for (node, answering) in others.into_iter().filter(|(node, _)| !exclude.contains(node)) {
         match answering {
             Some((name, peer_urls, control_url)) => {
@@ -158,13 +171,16 @@ fn choose(
             None => silent.push(node),
         }
     }
+
     if !silent.is_empty() {
         return Err(RestoreAllError::Silent { nodes: silent });
     }
+
     let without_quorum = servers.len() < quorum(members);
     if without_quorum && !allows_minority {
         return Err(RestoreAllError::TooManyExcluded { nodes: exclude.to_vec(), members });
     }
+
     let members = if without_quorum { servers.len() } else { members };
     Ok(RestoreParticipants {
         members,

@@ -68,21 +68,26 @@ pub async fn prepare(
         check_previous_is_replaceable(&record, request, clock::now())?;
         service.discard(&record.operation).await?;
     }
+
     let own = request.servers.iter().find(|server| server.node == context.config.node_name);
     let own = own.filter(|own| own.name == context.member_name);
     let own = own.ok_or_else(|| RestoreAllError::UnknownNode(context.config.node_name.clone()))?;
+
     let is_download = local.is_none();
     let snapshot = if let Some(local) = local {
         local
     } else {
         let from = request.servers.iter().find(|server| server.node == request.coordinator);
         let from = from.ok_or_else(|| RestoreAllError::UnknownNode(request.coordinator.clone()))?;
-        let (name, size) = (request.snapshot.as_str(), request.size);
+        let name = request.snapshot.as_str();
+        let size = request.size;
         let path = fetch::copy_from(&context.data, &from.control_url, &request.operation, name, size, job).await?;
         LocalSnapshot { path, input: SnapshotInput::default() }
     };
+
     let _key = request.file_key.clone().map(LentFileKey::new);
     let built = Box::pin(build(service, request, own, snapshot, job)).await;
+
     if is_download {
         durable::remove_dir_all(&context.data.downloads())?;
         // The coordinator does this last, because it usually has to wait for the other servers.
@@ -133,6 +138,7 @@ async fn build(
         allow_empty: request.allow_empty,
         ..RecoveryOptions::default()
     };
+
     let member = |server: &NewClusterMember| ServerRecord {
         name: server.name.clone(),
         peer_urls: server.peer_urls.clone(),
@@ -144,6 +150,7 @@ async fn build(
         members: request.servers.iter().map(member).collect(),
         token: request.cluster_token.clone(),
     };
+
     let mut operation = RecoveryOperation {
         input,
         config: &config,
@@ -167,6 +174,7 @@ async fn build(
         replaced: None,
         installed: None,
     };
+
     let prepared = operation.prepare(OperationKind::Restore, Some(path), &expected).await?;
     faults::cancellable_point("vote::prepared", || job.is_cancelled()).map_err(system_error("record the restore"))?;
     if job.is_cancelled() {
@@ -175,6 +183,7 @@ async fn build(
         blocking(move || swap::clean_up(&data)).await??;
         return Err(IsolatedEtcdError::Cancelled.into());
     }
+
     let participants: BTreeMap<String, ServerUrl> =
         request.servers.iter().map(|server| (server.node.clone(), server.control_url.clone())).collect();
     let mut record = VoteRecord::new(
@@ -189,6 +198,7 @@ async fn build(
     let data = context.data.clone();
     blocking(move || record.write(&data)).await??;
     service.prepared.notify_one();
+
     let data = prepared.journal.expected;
     Ok(PrepareResponse {
         revision: data.map_or(0, |data| data.revision),

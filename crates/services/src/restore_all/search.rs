@@ -58,7 +58,8 @@ pub(super) struct SearchResult {
 
 impl SnapshotMatch {
     async fn of_resolved(resolved: ResolvedBackup) -> Result<Self, AppError> {
-        let (name, manifest) = (resolved.name(), resolved.manifest().cloned());
+        let name = resolved.name();
+        let manifest = resolved.manifest().cloned();
         let created = if let Some(LocatedSnapshot::Local(path)) = resolved.snapshot() {
             let path = path.clone();
             blocking(move || list::at(&path).map_or(0, |listed| listed.created)).await?
@@ -72,7 +73,9 @@ impl SnapshotMatch {
 
     fn of_offer(offer: ServerOffer) -> Self {
         let found = &offer.found;
-        let (name, manifest, created) = (found.name.clone(), found.manifest.clone(), found.created);
+        let name = found.name.clone();
+        let manifest = found.manifest.clone();
+        let created = found.created;
         Self { place: MatchPlace::OtherServer(Box::new(offer)), name, manifest, created }
     }
 
@@ -146,10 +149,13 @@ pub(super) async fn find(
     job: &JobControl,
 ) -> Result<SearchResult, AppError> {
     job.report("looking for the snapshot", 0, 0);
-    let (locator, accepted) = (locator(state, request)?, RestoreOverride::AcceptLoss.given(request.accept_loss));
+    let locator = locator(state, request)?;
+    let accepted = RestoreOverride::AcceptLoss.given(request.accept_loss);
     let intent = backup_plan::intent(RestoreEntrance::Restore, &request.snapshot, accepted);
+
     // Read this before the flush, because clients keep writing.
     let current = if intent.stops_at(RestoreObstacle::NewerData) { Some(current_revision(state).await?) } else { None };
+
     let (here, mut notes, provenance) =
         match backup_plan::resolve(&locator, &request.snapshot, intent, Box::pin(moments::flush(&state.snapshots)))
             .await
@@ -164,8 +170,10 @@ pub(super) async fn find(
                 (Ok(SnapshotMatch::of_resolved(resolved).await?), notes, provenance)
             }
         };
+
     if let (Some(current), Some(point), Ok(found)) = (current, &provenance.point, &here) {
-        let (owner, id) = (&locator.owner, &point.timeline.cluster_id);
+        let owner = &locator.owner;
+        let id = &point.timeline.cluster_id;
         let is_earlier = if *id == owner.cluster_id {
             point.revision < current
         } else {
@@ -175,6 +183,7 @@ pub(super) async fn find(
             return Err(RestoreAllError::ArchiveBehind(found.name.clone()).into());
         }
     }
+
     // Anything but an exact file name selects the newest of several snapshots, and another server may have a newer one.
     // A planted file may also be named like the base name of a signed snapshot on another server.
     let keys = blocking(BackupKeys::load).await?;
@@ -186,22 +195,26 @@ pub(super) async fn find(
     } else {
         fetch::ask_others(&state.restore, servers, request, job).await?
     };
+
     notes
         .extend(failures.iter().map(|failure| in_one_line(&ErrorReport { next: None, ..failure.clone() }.to_string())));
+
     if offers.is_empty() {
         // The snapshot may be on a server whose search failed, so report that error instead of "not found".
         let is_missing = here.as_ref().is_err_and(|failure| failure.code() == ErrorCode::SnapshotNotFound);
-        if let Some(failure) = failures.into_iter().find(|_| is_missing) {
+        if is_missing && let Some(failure) = failures.into_iter().next() {
             return Err(failure.into());
         }
         let found = here?;
         backup_plan::check_not_discarded(intent, &provenance, &found.name)?;
         return Ok(SearchResult { found, notes, relies_on_signature: false, provenance });
     }
+
     let mut all: Vec<SnapshotMatch> = here.into_iter().chain(offers.into_iter().map(SnapshotMatch::of_offer)).collect();
     let catalog = locator.local_catalog().await?;
     let facts: Vec<ServerMatch> = all.iter().map(|found| found.facts(&catalog, &keys, &request.snapshot)).collect();
     let choice = restore_choice::choose(keys.signature_policy(), &facts);
+
     let since = choice.chosen.map_or(0, |chosen| all[chosen].created);
     let skipped = (0..all.len()).filter(|index| Some(*index) != choice.chosen && all[*index].created >= since);
     let skipped = skipped.filter_map(|index| Some(format!("{}: {}", all[index].location(), choice.ignored[index]?)));
@@ -210,6 +223,7 @@ pub(super) async fn find(
         return Err(ErrorReport { because: skipped.collect(), ..ErrorReport::of(&failure) }.into());
     };
     notes.extend(skipped.map(|line| format!("skipped {line}")));
+
     let found = all.swap_remove(chosen);
     let provenance = if let MatchPlace::OtherServer(offer) = &found.place {
         notes.extend(offer.found.notes.iter().map(|note| format!("on {}: {note}", offer.node)));
@@ -217,6 +231,7 @@ pub(super) async fn find(
     } else {
         provenance
     };
+
     backup_plan::check_not_discarded(intent, &provenance, &found.name)?;
     let relies_on_signature = choice.is_enforced && choice.ignored[chosen].is_none();
     Ok(SearchResult { found, notes, relies_on_signature, provenance })

@@ -246,7 +246,7 @@ impl RestoreService {
         };
         let VoteRecord { operation, started, participants, voter, failure, .. } = record;
         // Do not report a decision until this server admits clients again.
-        let decision = voter.decided.filter(|_| !self.is_undecided());
+        let decision = if self.is_undecided() { None } else { voter.decided };
         let nodes = participants.into_keys().collect();
         Ok(RestoreOutcome {
             operation: Some(operation),
@@ -309,7 +309,8 @@ impl RestoreService {
         change: impl FnOnce(&mut VoteRecord) + Send + 'static,
     ) -> Result<VoteRecord, AppError> {
         let _turn = self.changing.lock().await;
-        let (data, operation) = (self.context.data.clone(), operation.to_owned());
+        let data = self.context.data.clone();
+        let operation = operation.to_owned();
         blocking(move || {
             let record = VoteRecord::read(&data)?.filter(|record| record.operation == operation);
             let mut record = record.ok_or(RestoreAllError::UnknownOperation { operation })?;
@@ -331,9 +332,11 @@ impl RestoreService {
         let VoteRequest { operation, message } = request;
         let is_news = message != VoteMessage::Report;
         let prepares = !is_news && self.is_coordinating(&operation);
+
         let voter = {
             let _turn = self.changing.lock().await;
-            let (data, operation) = (self.context.data.clone(), operation.clone());
+            let data = self.context.data.clone();
+            let operation = operation.clone();
             blocking(move || {
                 let record = VoteRecord::read(&data)?;
                 let recorded = record.as_ref().map(|record| (record.operation.as_str(), &record.voter));
@@ -346,6 +349,7 @@ impl RestoreService {
             })
             .await??
         };
+
         // A mere status request must not wake the decision loop. Two servers would otherwise poll each other without
         // pause, while etcd needs the CPU.
         if is_news {
@@ -398,14 +402,16 @@ impl RestoreService {
     /// or if this server has voted and there is no decision yet.
     pub async fn discard(&self, operation: &str) -> Result<(), AppError> {
         let _turn = self.changing.lock().await;
-        let (data, operation) = (self.context.data.clone(), operation.to_owned());
+        let data = self.context.data.clone();
+        let operation = operation.to_owned();
         blocking(move || vote::discard(&data, &operation)).await?
     }
 
     /// Adopts a decision that the other servers reached while this server was unreachable and had not stopped its etcd.
     pub(super) async fn adopt_decision(&self, operation: &str, decision: RestoreDecision) -> Result<(), AppError> {
         let _turn = self.changing.lock().await;
-        let (data, operation) = (self.context.data.clone(), operation.to_owned());
+        let data = self.context.data.clone();
+        let operation = operation.to_owned();
         blocking(move || vote::adopt_decision(&data, &operation, decision)).await?
     }
 

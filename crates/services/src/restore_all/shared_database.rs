@@ -53,17 +53,21 @@ pub async fn check_undo(state: &ServerState, operation: &str) -> Result<(), AppE
     if !state.context.binary.datastore.is_shared() {
         return Ok(());
     }
-    let (data, wanted) = (state.context.data.clone(), operation.to_owned());
+
+    let data = state.context.data.clone();
+    let wanted = operation.to_owned();
     let own = blocking(move || VoteRecord::find(&data, &wanted)).await??;
     if own.as_ref().is_some_and(|own| !operation.is_empty() || own.voter.decided.is_none()) {
         return Ok(());
     }
+
     let members = current_members(state).await;
     let others = members.iter().filter(|member| member.name != state.context.member_name);
     let restores = join_all(others.map(|member| last_committed_restore(state, member))).await.into_iter().flatten();
     let newest = restores
         .filter(|restore| operation.is_empty() || restore.operation == operation)
         .max_by_key(|restore| restore.started);
+
     match (own, newest) {
         (None, None) => Err(RestoreAllError::NotOrderedHere.into()),
         (Some(_), None) => Ok(()),

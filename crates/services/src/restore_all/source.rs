@@ -90,7 +90,8 @@ impl RestoreSource {
 
     /// Describes the backup for the plan. Returns `None` for an undo.
     pub(super) fn describe(&self) -> Option<BackupOrigin> {
-        let (name, manifest) = (self.exact_name.clone()?, self.backup.manifest.as_ref());
+        let name = self.exact_name.clone()?;
+        let manifest = self.backup.manifest.as_ref();
         Some(BackupOrigin::new(name, self.location(), self.backup.summary.clone(), manifest, &self.provenance))
     }
 
@@ -119,10 +120,12 @@ pub(super) async fn resolve(
     servers: &[NewClusterMember],
     job: &JobControl,
 ) -> Result<RestoreSource, AppError> {
-    let (context, staged) = (&state.context, &state.restore.staged);
+    let context = &state.context;
+    let staged = &state.restore.staged;
     if request.dry_run {
         staged.discard();
     }
+
     if let Some(operation) = &request.undo {
         let undone = undo::find_committed(&state.restore, operation).await?.operation;
         // A server that has returned since the plan may have newer data.
@@ -133,6 +136,7 @@ pub(super) async fn resolve(
             let fetching = undo::fetch_newest_previous_data(&state.restore, operation, request.without_quorum, job);
             keep_download(&context.data, &fetching.await?, String::new())?
         };
+
         // Without its parent, the record of the undo could not lead a later recovery to this data.
         let point = point_before(&context.config, &context.data, &undone, &backup.path).await;
         if !request.dry_run
@@ -140,7 +144,9 @@ pub(super) async fn resolve(
         {
             archive_tail::before_undo(&context.config, &context.data, end, &backup.path).await;
         }
-        let (notes, provenance) = (Vec::new(), Provenance { point, ..Provenance::default() });
+
+        let notes = Vec::new();
+        let provenance = Provenance { point, ..Provenance::default() };
         return Ok(RestoreSource {
             backup,
             verified: OnceLock::new(),
@@ -153,15 +159,18 @@ pub(super) async fn resolve(
             _lent_key: None,
         });
     }
+
     let SearchResult { found, notes, relies_on_signature, provenance } =
         Box::pin(search::find(state, request, servers, job)).await?;
     let key = unlock(state, request, servers, &found).await?;
     let lent_key = key.clone().map(LentFileKey::new);
+
     // Other servers and the isolated etcd of a full dry run verify the file themselves.
     let is_shared = servers.len() > 1 || (request.dry_run && !request.preview);
     let usage = if is_shared { SnapshotUsage::Shared } else { SnapshotUsage::Private };
     // If a server has joined since the plan, the plan's private file is of no use.
     let place = format!("{} {}", found.location(), servers.len());
+
     // A bare name keeps the checks of the signature that a path would skip.
     let exact_name = match &found.place {
         MatchPlace::Here(resolved) if request.snapshot.contains('/') => resolved.location(),
@@ -169,6 +178,7 @@ pub(super) async fn resolve(
         _ => found.name.clone(),
     };
     let copied_from = if let MatchPlace::OtherServer(offer) = &found.place { Some(offer.url.clone()) } else { None };
+
     let (backup, verified) = if let Some((backup, input)) = staged.take(&(exact_name.clone() + &place)) {
         (backup, input.into_verified())
     } else {
@@ -176,6 +186,7 @@ pub(super) async fn resolve(
         let verified = backup.open.as_ref().map(|open| OnceLock::from(open.verified.clone())).unwrap_or_default();
         (backup, verified)
     };
+
     let notes = [notes, provenance.notes.clone(), backup.notes.clone()].concat();
     let source = RestoreSource {
         backup,
@@ -188,6 +199,7 @@ pub(super) async fn resolve(
         file_key: key,
         _lent_key: lent_key,
     };
+
     if relies_on_signature && source.copied_from.is_some() {
         source.record_if_corrupt(&context.data, source.check_signed_contents().await).await?;
     }

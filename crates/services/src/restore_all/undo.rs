@@ -36,7 +36,8 @@ const EXPORT_FILE: &str = "data-from-before.db";
 /// # Errors
 /// Fails if the restore is unknown or was not committed.
 pub(super) async fn find_committed(service: &RestoreService, operation: &str) -> Result<VoteRecord, AppError> {
-    let (data, wanted) = (service.context.data.clone(), operation.to_owned());
+    let data = service.context.data.clone();
+    let wanted = operation.to_owned();
     let record = blocking(move || VoteRecord::find(&data, &wanted)).await??;
     let record = record.ok_or_else(|| RestoreAllError::UnknownOperation { operation: operation.to_owned() })?;
     if record.voter.decided != Some(RestoreDecision::Commit) {
@@ -64,7 +65,7 @@ pub async fn undoable(service: &RestoreService) -> Result<Vec<UndoableRestore>, 
                 operation,
                 started: record.started,
                 snapshot: Some(record.snapshot).filter(|name| name != EXPORT_FILE),
-                restored_revision: record.restored_revision.filter(|_| index == 0),
+                restored_revision: if index == 0 { record.restored_revision } else { None },
             });
         }
         Ok(restores)
@@ -128,9 +129,11 @@ pub(super) async fn fetch_newest_previous_data(
 ) -> Result<PathBuf, AppError> {
     job.report("comparing the previous data", 0, 0);
     let VoteRecord { operation, participants, members, .. } = find_committed(service, operation).await?;
+
     let request = RestoreOperationRequest { operation: operation.clone() };
     let own = retired_log_end(service, &operation).await;
     let answers = service.post_to_others(&participants, endpoints::RETIRED_DATA, &request).await?;
+
     let mut newest: (Option<LogPosition>, Option<&str>) = (own.as_ref().ok().and_then(|own| own.last_entry), None);
     // Some servers may have no previous data, because they are gone or have since rejoined as new members.
     let found = || answers.iter().filter_map(|(node, answer)| Some((node.as_str(), answer.as_ref().ok()?)));
@@ -143,13 +146,16 @@ pub(super) async fn fetch_newest_previous_data(
         let report = Box::new(ErrorReport::of(error));
         return Err(RestoreAllError::NotPrepared { node: node.clone(), report }.into());
     }
+
     for (node, there) in found() {
         if there.last_entry > newest.0 {
             newest = (there.last_entry, Some(node));
         }
     }
+
     let there = newest.1.and_then(|node| Some((node, participants.get(node)?)));
     let Some((node, url)) = there else { return export(service, &operation, job).await };
+
     tracing::info!(node, "the newest previous data is on another server");
     let credentials = ControlCredentials::of_launcher(&service.context.data).await?;
     let mut connection = RemoteConnection::open(url, &credentials).await?;

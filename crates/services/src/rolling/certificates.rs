@@ -184,7 +184,8 @@ pub(super) async fn trust_new_cas(
 
 /// Reissues this server's certificates from the new CAs.
 pub(super) async fn sign_with_new_cas(service: &RollingService, operation: &RollingOperation) -> Result<(), AppError> {
-    let (data, names) = (service.cluster.context.data.clone(), service.cluster.context.config.certificate_names());
+    let data = service.cluster.context.data.clone();
+    let names = service.cluster.context.config.certificate_names();
     faults::point("rotation::sign").map_err(system_error("sign with the new CAs"))?;
     blocking(move || {
         rotation::sign(&data)?;
@@ -222,21 +223,26 @@ pub(super) async fn renew(
     } else {
         Some(fetch_ca_bundle(service, operation, endpoints::BOOTSTRAP).await?)
     };
+
     permit.hand_over_leadership().await?;
     let before = context.child.borrow().generation;
     service.handle.stop().await?;
-    let (data, names) = (context.data.clone(), context.config.certificate_names());
+
+    let data = context.data.clone();
+    let names = context.config.certificate_names();
     let renewed = blocking(move || -> Result<(), AppError> {
         faults::point("rotation::renew").map_err(system_error("renew the certificates"))?;
         quorate_pki::renew_leaves(&data, &names, shared.as_ref())?;
         Ok(())
     })
     .await;
+
     // Restart etcd even if the renewal failed. Any missing certificate is created at the next start.
     let restarted = service.handle.restart(None).await;
     // Report a failed renewal first and without waiting, because it may be the reason why etcd does not come back.
     renewed??;
     restarted?;
+
     wait_for_restarted_etcd(service, before).await?;
     reload_certificates(service, false).await
 }

@@ -39,16 +39,19 @@ pub async fn start(service: &RollingService, request: &RollingRequest) -> Result
     service.cluster.context.require_all_managed("run an operation on every server").await?;
     let mut view = settled_view(service).await?;
     view.load_faults(&service.cluster.context).await;
+
     // The cluster must be able to serve without each of its members in turn.
     if let Some(why) = view.members.iter().find_map(|member| obstacle(&view.members, member.id())) {
         return Err(RollingError::Unfit(why).into());
     }
     check_names(view.members.iter().map(Member::name))?;
+
     let listed: Vec<_> = view.members.iter().map(|member| member.listed.clone()).collect();
     let stopped = roster::stopped_nodes(&service.cluster.context, &listed).await?;
     if request.act.needs_every_server() && !stopped.is_empty() {
         return Err(RollingError::Stopped(stopped).into());
     }
+
     let servers = servers_in_order(service, &view).await?;
     let operation = RollingOperation {
         id: random_hex().map_err(system_error("generate random numbers"))?,
@@ -61,15 +64,19 @@ pub async fn start(service: &RollingService, request: &RollingRequest) -> Result
         stopped,
     };
     certificates::check_versions(service, &operation).await?;
+
     if request.is_dry_run {
         let steps = operation.servers.iter().map(|server| unknown_step(&server.node)).collect();
         return Ok(RollingStatus { operation: Some(operation), steps });
     }
+
     if request.act == RollingAction::RenewCertificates {
         // Renew the shared client certificate first, because the other servers fetch it from this server.
-        let (data, names) = (service.cluster.context.data.clone(), service.cluster.context.config.certificate_names());
+        let data = service.cluster.context.data.clone();
+        let names = service.cluster.context.config.certificate_names();
         blocking(move || quorate_pki::renew_client(&data, &names)).await??;
     }
+
     let mut refused = accept(service, operation.clone()).await.err();
     if refused.is_none() {
         refused = match post_to_other_servers(service, &operation, endpoints::ACCEPT_ROLLING).await {
@@ -80,12 +87,14 @@ pub async fn start(service: &RollingService, request: &RollingRequest) -> Result
             }),
         };
     }
+
     if let Some(refused) = refused {
         withdraw(service, &operation).await?;
         // A server that misses the withdrawal finds out when it asks the other servers for a permit.
         let _ = post_to_other_servers(service, &operation, endpoints::WITHDRAW_ROLLING).await;
         return Err(refused);
     }
+
     tracing::info!(
         event = "rolling-ordered",
         operation = operation.id,
@@ -152,7 +161,8 @@ pub async fn accept(service: &RollingService, operation: RollingOperation) -> Re
     match service.read_step().await? {
         Some(part) if part.operation.id == operation.id => Ok(()),
         Some(part) if !part.state.is_over() => {
-            let (node, operation) = (service.node().to_owned(), Box::new(part.operation));
+            let node = service.node().to_owned();
+            let operation = Box::new(part.operation);
             Err(RollingError::Busy { node, operation }.into())
         }
         _ => service.record_step(StepRecord::new(operation)).await,

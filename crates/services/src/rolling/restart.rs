@@ -46,10 +46,12 @@ pub(super) async fn restart(service: &RollingService, permit: &DisruptionPermit)
         }
         (found, _) => found?,
     };
+
     let context = &service.cluster.context;
     // The configuration may contain an option that only the new version supports.
     let config = loaded.config.ok().or(loaded.tentative).unwrap_or_else(|| context.config.clone());
     let embedded = etcd_choice::preferred(&embedded, config.etcd.version.or(Some(context.binary.version)));
+
     // If the embedded etcd has the same version as the running one, inspect the installed binary, which also validates
     // `etcd-arg`.
     let is_other = |version: &EtcdVersion| config.etcd.binary.is_none() && *version != context.binary.version;
@@ -61,9 +63,11 @@ pub(super) async fn restart(service: &RollingService, permit: &DisruptionPermit)
         };
         upgrade::check(context, version).await?;
     }
+
     if config.data_dir != context.config.data_dir {
         return Err(RollingStepError::OtherDirectory(config.data_dir).into());
     }
+
     permit.hand_over_leadership().await?;
     service.commands.send(LauncherCommand::Restart).await.map_err(|_| RollingStepError::Stopping)?;
     std::future::pending().await
@@ -135,15 +139,18 @@ async fn run_executable(executable: &Path, arguments: &[OsString]) -> Result<Out
         ),
     };
     let refused = |why: String| failed(why, None, None);
+
     let mut command = Command::new(executable);
     command.args(arguments).env_clear().envs(environment::original_vars()).stdin(Stdio::null()).kill_on_drop(true);
     let output = match tokio::time::timeout(EXECUTABLE_TIMEOUT, command.output()).await {
         Ok(output) => output.map_err(|error| refused(error.to_string()))?,
         Err(_) => return Err(refused(format!("no response within {} s", EXECUTABLE_TIMEOUT.as_secs()))),
     };
+
     if output.status.success() {
         return Ok(output);
     }
+
     let text = String::from_utf8_lossy(&output.stderr);
     let mut lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     // Extract the `code:` and `next:` lines that quorate prints with an error.
@@ -151,7 +158,9 @@ async fn run_executable(executable: &Path, arguments: &[OsString]) -> Result<Out
         let at = lines.iter().position(|line| line.starts_with(mark))?;
         lines.remove(at).strip_prefix(mark).map(quorate_base::text::escape_control)
     };
-    let (code, next) = (take("code: ").and_then(|name| ErrorCode::named(&name)), take("next: "));
+    let code = take("code: ").and_then(|name| ErrorCode::named(&name));
+    let next = take("next: ");
+
     lines.truncate(MAX_ERROR_LINES);
     let said = if lines.is_empty() { output.status.to_string() } else { lines.join("; ") };
     Err(failed(quorate_base::text::escape_control(said.trim_start_matches("quorate: ")), code, next))

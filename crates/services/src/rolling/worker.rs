@@ -39,11 +39,13 @@ async fn perform_step(service: &Arc<RollingService>, part: &StepRecord) -> Resul
         // The restart has not applied the configuration if the server has kept its previous host or etcd.
         return service.cluster.context.unapplied_change.clone().map_or(Ok(None), |problem| Err(problem.into()));
     }
+
     // Steps that disrupt nothing also need a permit, because it confirms that all servers take part.
     let permit = service.disruption.acquire_permit(Some(operation), true).await?;
     let begun = StepRecord { state: StepState::Running, begun_by: Some(service.run.clone()), ..part.clone() };
     service.record_step(begun).await?;
     faults::point("rolling::begun").map_err(system_error("start this server's step"))?;
+
     match operation.act {
         RollingAction::Defrag => {
             return maintenance::defragment_with_permit(&service.maintenance, &permit, false).await.map(Some);
@@ -68,18 +70,22 @@ async fn run_unfinished_step(service: &Arc<RollingService>) -> Result<(), AppErr
     if part.state.is_over() {
         return Ok(());
     }
+
     // etcd may not be serving yet after a restart.
     let mut health = service.cluster.context.health.clone();
     if health.wait_for(|health| health.facts().is_ok()).await.is_err() {
         return Ok(());
     }
+
     let operation = part.operation.clone();
     if part.state == StepState::Running {
         // The step was interrupted, or it is the restart that started this launcher. Either way, release its permit.
         service.disruption.release_previous_permit().await?;
     }
+
     let done = perform_step(service, &part).await;
     faults::point("rolling::before_record").map_err(system_error("record the result of the step"))?;
+
     let over = match done {
         Ok(defragmented) => {
             tracing::info!(
@@ -96,6 +102,7 @@ async fn run_unfinished_step(service: &Arc<RollingService>) -> Result<(), AppErr
             StepRecord { state, failure: Some(report), ..part }
         }
     };
+
     let _turn = service.changing.lock().await;
     // This server may have accepted a different operation in the meantime.
     let is_present = service.read_step().await?.is_some_and(|part| part.operation.id == operation.id);

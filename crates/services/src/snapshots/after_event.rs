@@ -136,6 +136,7 @@ async fn back_up(service: &Arc<SnapshotService>, event: SnapshotEvent) -> Result
         SnapshotEvent::EmptyBucket => (NamePrefix::initial_upload(), INITIAL_UPLOAD_REASON),
         SnapshotEvent::FailedDrill => (NamePrefix::after_drill(), DRILL_REASON),
     };
+
     let config = service.settings();
     let is_for_scheduled_drill = event == SnapshotEvent::FailedDrill && config.drill.is_some();
     if config.archive.is_on {
@@ -143,14 +144,17 @@ async fn back_up(service: &Arc<SnapshotService>, event: SnapshotEvent) -> Result
     } else if config.schedule.is_none() && !is_for_scheduled_drill {
         return Ok(true);
     }
+
     let Some(saved) = save_in_background(service, SaveCommand::automatic(base.clone(), reason)).await? else {
         return Ok(false);
     };
+
     let local = LocalStore(saved.path.parent().map_or_else(|| dir(service), Into::into));
     if config.s3.is_on {
         let options = std::collections::BTreeMap::new();
         drop(service.uploads.submit(&service.context.data, &local.0, &saved.manifest.name, options)?);
     }
+
     let policy =
         RetentionPolicy { last: Some(service.context.config.etcd_old_retention), ..RetentionPolicy::default() };
     let kept = service.uploads.names_to_keep(false);

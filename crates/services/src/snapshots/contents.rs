@@ -136,6 +136,7 @@ pub async fn inspect(service: &Arc<SnapshotService>, request: ContentsRequest) -
 async fn read_contents(service: &SnapshotService, request: ContentsRequest) -> Result<ContentsResponse, AppError> {
     let _turn = service.reading.lock().await;
     remove_stale_downloads(service).await?;
+
     let found = find_or_download(service, &request.name).await?;
     let other = match request.with {
         Some(name) => match find_or_download(service, &name).await {
@@ -147,7 +148,9 @@ async fn read_contents(service: &SnapshotService, request: ContentsRequest) -> R
         },
         None => None,
     };
-    let (path, compared) = (found.path.clone(), other.as_ref().map(|(other, with)| (other.path.clone(), with.clone())));
+
+    let path = found.path.clone();
+    let compared = other.as_ref().map(|(other, with)| (other.path.clone(), with.clone()));
     let read = move || -> Result<ContentsResponse, AppError> {
         let (snapshot, usage) = open_and_measure(&path)?;
         let differences = compared.map(|(other, with)| {
@@ -157,6 +160,7 @@ async fn read_contents(service: &SnapshotService, request: ContentsRequest) -> R
             }
             compare(&snapshot, &second, with)
         });
+
         let prefixes = largest_prefixes(&usage, request.top);
         Ok(ContentsResponse {
             name: request.name.clone(),
@@ -167,6 +171,7 @@ async fn read_contents(service: &SnapshotService, request: ContentsRequest) -> R
             differences: differences.transpose()?,
         })
     };
+
     let contents = blocking(read).await?;
     if contents.as_ref().is_err_and(suggests_damage) {
         found.source.record_if_corrupt().await;
@@ -174,6 +179,7 @@ async fn read_contents(service: &SnapshotService, request: ContentsRequest) -> R
             other.source.record_if_corrupt().await;
         }
     }
+
     found.close().await;
     if let Some((other, _)) = other {
         other.close().await;
@@ -199,7 +205,8 @@ fn compare(first: &SnapshotFile, second: &SnapshotFile, with: String) -> Result<
         };
         *count += 1;
         if found.first.len() < MAX_LISTED_KEYS {
-            let (escaped_key, key) = (escape_key(&key), escape_control(&String::from_utf8_lossy(&key)));
+            let escaped_key = escape_key(&key);
+            let key = escape_control(&String::from_utf8_lossy(&key));
             found.first.push(ChangedKey { key, escaped_key, how: how.to_owned() });
         }
     }
@@ -221,28 +228,33 @@ pub async fn verify(service: &Arc<SnapshotService>, name: &str) -> Result<Verify
     let _turn = service.reading.lock().await;
     remove_stale_downloads(service).await?;
     let found = make_available(service, name, false).await.map_err(|failure| with_key_hint(failure, name))?;
+
     let service = Arc::clone(service);
     // A download has no manifest next to it, but has already been compared with the manifest in the bucket.
     let downloaded = match &found.source {
         SnapshotSource::Download { object, .. } => object.manifest().filter(|found| !found.sha256.is_empty()).cloned(),
         _ => None,
     };
-    let (path, is_local) = (found.path.clone(), found.download.is_none());
+    let path = found.path.clone();
+    let is_local = found.download.is_none();
     let check = move || -> Result<VerifyResponse, AppError> {
         let path = &path;
         let before = std::fs::metadata(path);
         let verified = verify::verify(path, VerifyOptions::default(), &mut |_, _| CONTINUE);
-        if let (Ok(before), true) = (before, is_local) {
+        if is_local && let Ok(before) = before {
             verification_record::write(path, &before, &verified)?;
             refresh_history(&service);
         }
+
         let listed =
             list::at(path).filter(|listed| listed.manifest.as_ref().is_some_and(|one| one.signature.is_some()));
-        if let Some(listed) = listed.filter(|_| !verified.as_ref().is_err_and(VerifyError::is_damage))
+        if let Some(listed) = listed
+            && !verified.as_ref().is_err_and(VerifyError::is_damage)
             && BackupKeys::load().describe(&listed).signature == SignatureState::Invalid
         {
             return Err(InvalidSignature(listed.name).into());
         }
+
         let intact = match &verified {
             Err(error) if error.is_intact_but_unopened() => list::at(path).and_then(|listed| listed.manifest),
             Err(VerifyError::Open(OpenError::KeyMissing(_))) => downloaded,
@@ -251,9 +263,11 @@ pub async fn verify(service: &Arc<SnapshotService>, name: &str) -> Result<Verify
         if let Some(manifest) = intact {
             return Ok(VerifyResponse { revision: manifest.revision, hash_kv: manifest.hash_kv, is_unopened: true });
         }
+
         let inspection = verified?.inspection;
         Ok(VerifyResponse { revision: inspection.revision, hash_kv: inspection.hash_kv, is_unopened: false })
     };
+
     let verified = found.source.checked(blocking(check).await?).await;
     found.close().await;
     verified.map_err(|failure| with_key_hint(failure, name))

@@ -87,12 +87,15 @@ pub async fn run(service: Arc<SnapshotService>) {
     if health.wait_for(|health| matches!(health, EtcdHealth::Healthy(_))).await.is_err() {
         return;
     }
+
     let mut settings = service.watch_settings();
     // Each scheduled drill is attempted only once, even if its result cannot be recorded.
     let mut attempted: Option<DateTime<Local>> = None;
     let mut replacement = Replacement::default();
+
     loop {
         replacement.take_if_needed(&service).await;
+
         let config = settings.get_and_update();
         let now = DateTime::<Local>::from(clock::now());
         let known = DrillRecord::read(&service.context.data)
@@ -104,6 +107,7 @@ pub async fn run(service: Arc<SnapshotService>) {
             .drill
             .as_ref()
             .map(|schedule| schedule.due(&now, last.as_ref(), &schedule::data_created_at(&service)));
+
         let next = match due {
             Some(SnapshotDue::Now(_)) if *service.context.stopping.borrow() => return,
             // A new server has nothing to test until it has taken its first scheduled snapshot.
@@ -118,6 +122,7 @@ pub async fn run(service: Arc<SnapshotService>) {
             Some(SnapshotDue::Never) | None => None,
         };
         service.update_history(|history| history.next_drill = next);
+
         tokio::select! {
             () = service.context.scheduler.wait_until(next, faults::tunable("QUORATE_TEST_LOOK_MS", POLL_INTERVAL)) => {}
             () = service.context.wait_for_shutdown() => return,
@@ -131,6 +136,7 @@ pub async fn run(service: Arc<SnapshotService>) {
 async fn run_scheduled_drill(service: &Arc<SnapshotService>) {
     let job = JobControl::default();
     let _drilling = service.drilling.lock().await;
+
     let (snapshot, done) = {
         let mut drilling = std::pin::pin!(drill_on_thread(service, &job));
         let mut late = std::pin::pin!(tokio::time::sleep(DRILL_TIMEOUT));
@@ -142,9 +148,11 @@ async fn run_scheduled_drill(service: &Arc<SnapshotService>) {
             }
         }
     };
+
     if *service.context.stopping.borrow() {
         return;
     }
+
     let outcome = match done {
         Ok(passed) => {
             tracing::info!(
@@ -164,6 +172,7 @@ async fn run_scheduled_drill(service: &Arc<SnapshotService>) {
             DrillOutcome::failed(&snapshot, &report, clock::now())
         }
     };
+
     let written = DrillRecord::read(&service.context.data).with(outcome.clone()).write(&service.context.data);
     tokio::task::block_in_place(|| service::refresh_history(service));
     service::note_drill(service, outcome);
@@ -175,7 +184,8 @@ async fn run_scheduled_drill(service: &Arc<SnapshotService>) {
 /// Runs a drill on a blocking thread, because its client futures are not `Send`. Returns the snapshot's name and the
 /// result.
 async fn drill_on_thread(service: &Arc<SnapshotService>, job: &JobControl) -> (String, Result<DrillReport, AppError>) {
-    let (service, job) = (service.clone(), job.clone());
+    let service = service.clone();
+    let job = job.clone();
     let runtime = tokio::runtime::Handle::current();
     let drilling = tokio::task::spawn_blocking(move || {
         let mut snapshot = LATEST.to_owned();
@@ -195,6 +205,7 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
     let places = SnapshotLocator { whose: SearchScope::Server, ..places };
     let near = service.context.data.db();
     let known = corrupt_snapshots(service).await?;
+
     let resolve = async |name: &str| Box::pin(places.resolve(name, Box::pin(moments::flush(service)))).await;
     let resolved = match resolve(LATEST).await {
         // After a rollback or a clone, the operator has to name the newest snapshot, but it must still be restorable.
@@ -204,9 +215,11 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
         },
         resolved => resolved?,
     };
+
     let is_local = matches!(resolved.snapshot(), Some(LocatedSnapshot::Local(_)));
     *name = if is_local { resolved.name() } else { resolved.location() };
     let fetched = fetch(resolved, &near, job).await?;
+
     let context = &service.context;
     let etcd = match context.external {
         Some(_) => binary::find_installed(&context.config, &context.data).await?,
@@ -216,12 +229,15 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
     let drill = RestoreDrill { config: &service.context.config, program: &program, dir: &near, skip_hash: false };
     let passed = drill.run(&fetched.path, fetched.manifest.as_ref(), job, |_, _| {}).await;
     let passed = passed.map_err(|error| if error.is_cancelled() { DrillError::Cancelled } else { error });
+
     let passed = fetched.source.checked(passed.map_err(AppError::from)).await;
     drop(fetched);
     let passed = passed?;
+
     if service.settings().archive.is_on {
         Box::pin(drill_archive(service, &places, &drill, job, name)).await?;
     }
+
     if let Some((damaged, finding)) =
         corrupt_snapshots(service).await?.into_iter().rfind(|(name, _)| !known.contains_key(name))
     {
@@ -259,13 +275,16 @@ async fn drill_archive(
     if service.archive.status(&service.settings()).is_none_or(|archive| archive.local.revision == 0) {
         return Ok(());
     }
+
     let snapshot = std::mem::replace(name, LATEST_MOMENT.to_owned());
     moments::flush(service).await;
+
     let reproduced = {
         let scratch = ScratchDir::temporary(drill.dir, DOWNLOAD_DIR)?;
         let options = ReplayOptions::new(scratch.path.clone(), ReplayHistory::Dropped, job.clone());
         ArchiveReader::open(places).await?.reproduce_snapshot(&options, &mut |_, _| {}).await?
     };
+
     let replayed =
         fetch(places.resolve(LATEST_MOMENT, Box::pin(moments::flush(service))).await?, drill.dir, job).await?;
     let passed = drill.run(&replayed.path, replayed.manifest.as_ref(), job, |_, _| {}).await?;
@@ -275,6 +294,7 @@ async fn drill_archive(
         reproduced = reproduced.map(|found| found.snapshot),
         "restore drill passed: an isolated etcd served the newest archived revision"
     );
+
     *name = snapshot;
     Ok(())
 }

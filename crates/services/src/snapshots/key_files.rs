@@ -29,18 +29,24 @@ pub async fn run(service: Arc<SnapshotService>) {
     if marker_path(&service).exists() {
         *service.key_file_failure.lock() = Some(not_stored(&StillPending.into()));
     }
+
     // Deriving keys would only delay etcd's start.
     let _ = service.context.health.clone().wait_for(|health| matches!(health, EtcdHealth::Healthy(_))).await;
-    let (mut settings, mut token) = (service.watch_settings(), service.context.token.subscribe());
+
+    let mut settings = service.watch_settings();
+    let mut token = service.context.token.subscribe();
     let mut announced = quorate_config::encryption::EncryptionConfig::default();
+
     loop {
         let encryption = settings.get_and_update().encryption;
         token.mark_unchanged();
+
         let has_changed = (encryption.mode, &encryption.recipients) != (announced.mode, &announced.recipients);
         if has_changed && encryption.unread_recipients().is_none() {
             log_settings(encryption.mode, encryption.recipients.iter().map(|one| one.id.to_string()).collect());
             announced = encryption;
         }
+
         let has_failed = publish(&service).await.is_err();
         tokio::select! {
             Ok(()) = settings.changed() => {}
@@ -99,7 +105,8 @@ pub async fn publish(service: &SnapshotService) -> Result<(), ErrorReport> {
     let published = tokio::time::timeout(PUBLISH_TIMEOUT, publish_everywhere(service)).await;
     let published = published.unwrap_or_else(|_| Err(StoreTimeout(PUBLISH_TIMEOUT).into()));
     let failure = published.err().as_ref().map(not_stored);
-    let (marker, is_missing) = (marker_path(service), failure.is_some());
+    let marker = marker_path(service);
+    let is_missing = failure.is_some();
     // The marker only bridges the time until the first attempt after a restart, so a failure to write it is ignored.
     let _ = blocking(move || match (is_missing, marker.exists()) {
         (true, false) => durable::write_file(&marker, b"", durable::PRIVATE_FILE_MODE),
@@ -117,7 +124,8 @@ pub async fn publish(service: &SnapshotService) -> Result<(), ErrorReport> {
 /// Reads and stores the former keys from the key files, while the current token still opens them. A server that joined
 /// after an earlier rotation has no other source for those keys.
 async fn learn(service: &SnapshotService) -> Result<(), AppError> {
-    let (place, s3) = (dir(service), service.settings().s3);
+    let place = dir(service);
+    let s3 = service.settings().s3;
     blocking(move || key_files::learn_from_dir(&place)).await?;
     if s3.is_on {
         key_files::learn_from_bucket(&Bucket::connect(s3.target()?, None).await?).await?;
@@ -133,7 +141,8 @@ pub async fn learn_before_rotation(service: &SnapshotService) {
 }
 
 async fn publish_everywhere(service: &SnapshotService) -> Result<(), AppError> {
-    let (keys, place) = (blocking(BackupKeys::load).await?, dir(service));
+    let keys = blocking(BackupKeys::load).await?;
+    let place = dir(service);
     // Without a rotation, the token alone opens everything, and the first backup writes the file for the `age` tool.
     if keys.former.is_empty() {
         return Ok(());

@@ -26,9 +26,11 @@ pub(super) async fn note_machine(service: &SnapshotService, timeline: &Timeline)
         let facts = context.facts().map_err(|_| NotCompared)?;
         let revision = service.archive.start_revision().unwrap_or(facts.revision);
         start.moved_at = Some(ArchivePoint { timeline: timeline.clone(), revision });
-        (start.quorum, start.member_id) = (quorum(facts.members), facts.member_id);
+        start.quorum = quorum(facts.members);
+        start.member_id = facts.member_id;
     }
-    let (data, host) = (context.data.clone(), context.config.advertise_host.clone());
+    let data = context.data.clone();
+    let host = context.config.advertise_host.clone();
     let update = move || {
         served::update(&data, |served| served.note_machine(MachineIdentity::observe(&data, host.as_deref()), start))
     };
@@ -54,7 +56,8 @@ pub(super) async fn upload_move(service: &SnapshotService, bucket: &Bucket) -> R
     if *service.is_move_uploaded.lock() {
         return Ok(());
     }
-    let (data, serving) = (service.context.data.clone(), service.context.facts().ok().map(|facts| facts.cluster_id));
+    let data = service.context.data.clone();
+    let serving = service.context.facts().ok().map(|facts| facts.cluster_id);
     let known = blocking(move || served::load(&data)).await?;
     let Some(timeline) = known.current.clone().or(serving.as_deref().map(Timeline::first)) else { return Ok(()) };
     // Without a quorum, the server has written nothing since it started, but an earlier run may have queued backups.

@@ -90,7 +90,8 @@ pub(super) async fn list_prunable(
     service: &SnapshotService,
     local: &LocalStore,
 ) -> Result<Vec<ListedSnapshot>, AppError> {
-    let (mut all, stores) = (local.list().await?, stores(service, BTreeMap::new())?);
+    let mut all = local.list().await?;
+    let stores = stores(service, BTreeMap::new())?;
     prune::take_other_histories(&mut all, &stores.locator(true, |_| {})).await?;
     Ok(all)
 }

@@ -60,12 +60,14 @@ pub async fn save_and_upload(
         // local snapshot.
         s3.target()?;
     }
+
     let begun = clock::monotonic();
     let SavedSnapshotFile { manifest, path } = save_snapshot(service, command, Some(progress.clone())).await?;
     let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     if !s3.is_on {
         return Ok(SaveSnapshotResponse { manifest, path, upload: None, remote_only: false, took_ms });
     }
+
     let uploads = &service.uploads;
     let dir = path.parent().unwrap_or(&path);
     let outcome = match uploads.submit(&service.context.data, dir, &manifest.name, options) {
@@ -82,6 +84,7 @@ pub async fn save_and_upload(
             }
         },
     };
+
     let remote_only = s3.only && outcome.is_ok();
     Ok(SaveSnapshotResponse { manifest, path, upload: Some(outcome), remote_only, took_ms })
 }
@@ -133,7 +136,11 @@ pub(super) async fn save_in_background(
 ) -> Result<Option<SavedSnapshotFile>, AppError> {
     let job = JobControl::default();
     let is_stopping = *service.context.stopping.borrow();
-    let Some(_turn) = service.lock.acquire_in_background(&job).filter(|_| !is_stopping) else { return Ok(None) };
+    let Some(_turn) = service.lock.acquire_in_background(&job) else { return Ok(None) };
+    if is_stopping {
+        return Ok(None);
+    }
+
     match Box::pin(save_exclusive(service, command, job.clone())).await {
         Err(failure) if job.is_cancelled() && failure.code() != ErrorCode::SnapshotTimeout => Ok(None),
         saved => saved.map(Some),
@@ -174,11 +181,13 @@ async fn save_exclusive(
 ) -> Result<SavedSnapshotFile, AppError> {
     let begun = clock::monotonic();
     let limit = service.settings().timeout;
+
     // Snapshots that are saved to another directory are not part of this node's history.
     let counts_for_history = command.dir.is_none();
     let is_background = [DRILL_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON]
         .contains(&command.reason);
     let interruption = if is_background { "another operation needs the database" } else { "client disconnected" };
+
     let (done, is_late) = {
         let mut saving = std::pin::pin!(save_to_directory(service, command, &job));
         let mut why = None;
@@ -196,6 +205,7 @@ async fn save_exclusive(
             job.cancel();
         }
     };
+
     match &done {
         Ok(SavedSnapshotFile { manifest, .. }) => {
             let took = begun.elapsed();
@@ -291,6 +301,7 @@ async fn write_snapshot(
         let own = dir(service);
         blocking(move || save::prepare_own_dir(&own)).await??;
     }
+
     let external = service.context.external.as_ref();
     let request = SaveRequest {
         dir: command.dir.unwrap_or_else(|| dir(service)),
@@ -312,6 +323,7 @@ async fn write_snapshot(
         last_named: service.last_named.load(Ordering::Relaxed),
         job: job.clone(),
     };
+
     let manifest = match external.cloned() {
         Some(external) => {
             let progress = job.step_reporter(SAVING_STEP);
@@ -320,15 +332,18 @@ async fn write_snapshot(
         }
         None => Box::pin(save_from_child(service, &request)).await?,
     };
+
     service.archive.note_snapshot(&manifest.name);
     if manifest.lacks_quorum() {
         tracing::warn!(name = manifest.name, "no member has a quorum, so this snapshot may lack the latest writes");
     }
+
     let path = request.dir.join(&manifest.name);
     if is_own_dir && request.reason == ON_DEMAND && service.settings().links_plain_names {
         let is_standard = service.context.data.root() == Path::new(DEFAULT_DATA_DIR);
         tokio::task::block_in_place(|| link_for_rke1(&request.dir, &manifest, is_standard));
     }
+
     service
         .last_named
         .fetch_max(quorate_plan::snapshot_name::taken_at(&manifest.name).unwrap_or_default(), Ordering::Relaxed);
@@ -468,7 +483,8 @@ impl SaveCommand {
     /// because an on-demand snapshot may hold it briefly.
     #[must_use]
     pub fn automatic(base: NamePrefix, reason: &'static str) -> Self {
-        let (labels, s3) = (BTreeMap::new(), BTreeMap::new());
+        let labels = BTreeMap::new();
+        let s3 = BTreeMap::new();
         Self { base, dir: None, packing: None, reason, slot: None, labels, wait: true, s3 }
     }
 }

@@ -37,6 +37,7 @@ pub async fn run(service: Arc<SnapshotService>) {
     if health.wait_for(|health| matches!(health, EtcdHealth::Healthy(_))).await.is_err() {
         return;
     }
+
     let in_directory = async |work: fn(&SnapshotService)| {
         let service = service.clone();
         let _ = blocking(move || work(&service)).await;
@@ -44,34 +45,41 @@ pub async fn run(service: Arc<SnapshotService>) {
     in_directory(sweep_manifests).await;
     in_directory(recognize_copies).await;
     in_directory(log_renamed_snapshots).await;
+
     let scheduler = &service.context.scheduler;
     let look_again = faults::tunable("QUORATE_TEST_LOOK_MS", POLL_INTERVAL);
     let mut settings = service.watch_settings();
-    let (mut announced, mut pruned) = (None, clock::monotonic());
+    let mut announced = None;
+    let mut pruned = clock::monotonic();
     let mut announce_next = false;
     // Each slot is attempted only once, even if the attempt fails.
     let mut attempted: Option<DateTime<Local>> = None;
     let since = DateTime::<Local>::from(clock::now());
     let mut known_voters = VoterRanking::default();
+
     loop {
         let config = settings.get_and_update();
         in_directory(refresh_history_if_changed).await;
+
         if service.history().local_prune_failure.is_none() {
             pruned = clock::monotonic();
         } else if pruned.elapsed() >= look_again * POLLS_PER_PRUNE {
             slot::prune_local(&service, &config, false).await;
             pruned = clock::monotonic();
         }
+
         if announced.as_ref() != Some(&config) {
             log_rke1_startup_line(&config);
             announced = Some(config.clone());
             announce_next = true;
         }
+
         // Keep the last known voters while etcd does not respond.
         if let Some(voters) = voters(&service).filter(|voters| *voters != known_voters) {
             announce_next |= config.schedule.is_some();
             known_voters = voters;
         }
+
         let Some(schedule) = &config.schedule else {
             service.update_history(|history| history.next = None);
             if std::mem::take(&mut announce_next) {
@@ -85,6 +93,7 @@ pub async fn run(service: Arc<SnapshotService>) {
             }
             continue;
         };
+
         let now = DateTime::<Local>::from(clock::now());
         let known = service.history().last_scheduled.map(DateTime::from);
         let last = newest(&now, [attempted, known].into_iter().flatten());
@@ -134,7 +143,11 @@ fn log_next(config: &SnapshotConfig, schedule: &Schedule, voters: &VoterRanking,
 
 /// Logs the same startup line as RKE1's snapshot service, if RKE1's settings are in use.
 fn log_rke1_startup_line(config: &SnapshotConfig) {
-    let Some(Schedule::Every(seconds)) = config.schedule.as_ref().filter(|_| config.is_rke1) else { return };
+    if !config.is_rke1 {
+        return;
+    }
+    let Some(Schedule::Every(seconds)) = config.schedule.as_ref() else { return };
+
     let policy = config.policy();
     let retention = policy.within.map_or_else(|| policy.last.unwrap_or_default().to_string(), duration::format_go);
     tracing::info!(
@@ -165,9 +178,11 @@ fn recognize_copies(service: &SnapshotService) {
 /// Logs how retention treats snapshots from an earlier `node-name` of this server, and snapshots from another server
 /// with the same name.
 fn log_renamed_snapshots(service: &SnapshotService) {
-    let (dir, node) = (dir(service), &service.context.config.node_name);
+    let dir = dir(service);
+    let node = &service.context.config.node_name;
     let base = service.settings().base;
     let renamed = prune::renamed(&list::list(&dir).unwrap_or_default(), &base, &owner(service));
+
     if !renamed.earlier.is_empty() {
         let count: usize = renamed.earlier.values().sum();
         let names = renamed.earlier.into_keys().collect::<Vec<_>>().join(", ");
@@ -180,6 +195,7 @@ fn log_renamed_snapshots(service: &SnapshotService) {
              snapshots of {node}"
         );
     }
+
     if renamed.namesakes > 0 {
         tracing::warn!(
             event = "foreign-snapshots",

@@ -188,7 +188,8 @@ pub fn dir(service: &SnapshotService) -> PathBuf {
 pub(crate) fn owner(service: &SnapshotService) -> SnapshotOwner {
     let present = service.context.facts().ok();
     let present = present.map(|MemberHealth { cluster_id, member_id, .. }| MemberIdentity { cluster_id, member_id });
-    let (context, has_quorum) = (&service.context, service.context.facts().is_ok());
+    let context = &service.context;
+    let has_quorum = service.context.facts().is_ok();
     SnapshotOwner {
         has_quorum,
         ..quorate_etcd::cluster::record_file::snapshot_owner(&context.data, &context.config.node_name, present)
@@ -250,7 +251,8 @@ pub async fn check_history(service: &Arc<SnapshotService>) {
         return;
     }
     let check = async {
-        let (turn, service) = (service.checking.clone().lock_owned().await, service.clone());
+        let turn = service.checking.clone().lock_owned().await;
+        let service = service.clone();
         blocking(move || {
             refresh_history_if_changed(&service);
             drop(turn);
@@ -302,10 +304,12 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
     if let Some(outcome) = DrillRecord::read(&service.context.data).last {
         note_drill(service, outcome);
     }
+
     let place = dir(service);
     // List the directory even if it is unusable for new snapshots, because it may still contain older ones.
     let is_own = service.settings().dir.is_none();
     let unusable = if is_own { None } else { save::prepare_own_dir(&place).err().map(|error| ErrorReport::of(&error)) };
+
     let all = match list::list(&place) {
         Ok(all) => all,
         Err(error) => {
@@ -315,9 +319,11 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
             return;
         }
     };
+
     let plain = all.iter().filter(|listed| !appears_encrypted(&listed.name, listed.is_encrypted())).count();
     let trust = ListingTrust::of(&all);
     let listed = credible(trust.filter(all));
+
     let base = service.settings().base.to_string();
     let owner = owner(service);
     let is_scheduled = |manifest: &Manifest| manifest.reason == SCHEDULED_REASON && manifest.base == base;
@@ -327,6 +333,7 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
         .filter(|listed| owner.of(&listed.origin()).is_own())
         .map(|listed| SystemTime::UNIX_EPOCH + Duration::from_secs(listed.created))
         .max();
+
     // Also consider the last upload, because `etcd-s3-only` leaves no local copy.
     let uploaded = service.uploads.last().map(|last| last.manifest);
     let last_scheduled = uploaded
@@ -334,12 +341,14 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
         .filter(|manifest| is_scheduled(manifest))
         .and_then(|manifest| clock::parse_rfc3339(&manifest.created))
         .max(last_scheduled);
+
     let is_corrupt = |manifest: &Manifest| {
         bucket_cache_path(service).is_some_and(|cache| index::is_known_corrupt(&cache, &manifest.name))
     };
     let uploaded = uploaded.filter(|manifest| !is_corrupt(manifest));
     let last_good = newest(good(&listed).chain(&uploaded));
     let last_verified = good(&listed).filter_map(|manifest| Some(manifest.verification.as_ref()?.at.clone())).max();
+
     service.update_history(|history| {
         history.last_good = last_good;
         history.last_scheduled = last_scheduled;

@@ -75,6 +75,7 @@ pub(super) async fn run(service: &Arc<SnapshotService>, config: &SnapshotConfig,
         }
     };
     let Some(mut done) = attempt().await else { return };
+
     // If the disk is full, prune and then retry, because pruning may free enough space.
     let is_full = done.as_ref().is_err_and(AppError::is_out_of_space);
     let gone = if done.is_ok() || is_full { prune_local(service, config, is_full).await } else { 0 };
@@ -82,6 +83,7 @@ pub(super) async fn run(service: &Arc<SnapshotService>, config: &SnapshotConfig,
         let Some(again) = attempt().await else { return };
         done = again;
     }
+
     match done {
         Ok(SavedSnapshotFile { manifest, path }) => {
             if config.is_rke1 {
@@ -99,7 +101,8 @@ pub(super) async fn run(service: &Arc<SnapshotService>, config: &SnapshotConfig,
 
 /// Queues the upload without waiting for it, so that it never delays the next slot.
 fn queue_upload(service: &SnapshotService, manifest: &Manifest, path: &Path, slot: &ScheduledSlot) {
-    let (data, dir) = (&service.context.data, path.parent().unwrap_or(path));
+    let data = &service.context.data;
+    let dir = path.parent().unwrap_or(path);
     let submitted = if slot.voters.is_alone() {
         service.uploads.submit(data, dir, &manifest.name, BTreeMap::new()).map(drop)
     } else {
@@ -122,11 +125,13 @@ pub(super) async fn prune_local(service: &SnapshotService, config: &SnapshotConf
             return 0;
         }
     };
+
     let newest = all.last().map_or(0, |listed| listed.size);
     let place = local.0.clone();
     let free = quorate_base::job::blocking(move || host::free_bytes(&place)).await.ok().flatten();
     let is_ample = free.is_some_and(|free| free >= MIN_SPARE_BYTES + 3 * newest);
     let kept = service.uploads.names_to_keep(config.s3.is_on && !is_full && is_ample);
+
     let pruned = prune::apply_retention(
         &local,
         &all,
@@ -137,6 +142,7 @@ pub(super) async fn prune_local(service: &SnapshotService, config: &SnapshotConf
         &kept,
     )
     .await;
+
     service::note_pruning(service, |history| &mut history.local_prune_failure, pruned.failure);
     pruned.deleted
 }

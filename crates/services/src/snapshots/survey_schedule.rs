@@ -19,7 +19,8 @@ pub(super) struct SurveySchedule {
 impl SurveySchedule {
     /// Creates a schedule whose first survey is due at once.
     pub(super) fn new(poll_interval: Duration) -> Self {
-        let (now, backoff) = (Instant::now(), Backoff::new(MIN_RETRY_INTERVAL, poll_interval));
+        let now = Instant::now();
+        let backoff = Backoff::new(MIN_RETRY_INTERVAL, poll_interval);
         Self { poll_interval, next_survey: now, next_poll: now, backoff }
     }
 
@@ -48,7 +49,8 @@ impl SurveySchedule {
 
     fn schedule_survey(&mut self, delay: Duration) {
         let now = Instant::now();
-        (self.next_survey, self.next_poll) = (now + delay, now + self.poll_interval);
+        self.next_survey = now + delay;
+        self.next_poll = now + self.poll_interval;
     }
 
     /// Waits until a survey is due or, on the leader, a poll.

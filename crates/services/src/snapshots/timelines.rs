@@ -60,7 +60,11 @@ pub(crate) fn archive_owner(service: &SnapshotService) -> SnapshotOwner {
 /// Returns the timeline for the manifest of a new snapshot. A snapshot without one is placed by its time, which is
 /// wrong once a copy of the cluster may be writing beside it.
 pub(super) fn for_snapshot(service: &SnapshotService) -> Option<Timeline> {
-    service.archive.timeline().or_else(|| served_timeline(service).filter(|_| service.timelines.borrow().has_forked))
+    service.archive.timeline().or_else(|| {
+        let served = served_timeline(service)?;
+        let has_forked = service.timelines.borrow().has_forked;
+        has_forked.then_some(served)
+    })
 }
 
 /// Checks whether this module chooses the timeline, because there is no archive to do that.
@@ -146,10 +150,14 @@ fn polls(service: &SnapshotService, view: &ViewService) -> bool {
 /// restore on trial.
 pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided: impl Future<Output = ()>) {
     decided.await;
+
     let mut keeper = TimelineKeeper::default();
     let mut schedule = SurveySchedule::new(poll_interval());
-    let (mut settings, mut health) = (service.watch_settings(), service.context.health.clone());
-    let (mut token, mut views) = (service.context.token.subscribe(), view.subscribe());
+    let mut settings = service.watch_settings();
+    let mut health = service.context.health.clone();
+    let mut token = service.context.token.subscribe();
+    let mut views = view.subscribe();
+
     loop {
         let archive_changed = service.archive.next_change();
         let timeline = keeper.current_timeline(&service, &view).await;
@@ -157,6 +165,7 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
             service.served.send_if_modified(|served| served.replace(timeline.clone()).as_ref() != Some(timeline));
             Box::pin(keeper.round(&service, &view, &mut schedule, timeline)).await;
         }
+
         tokio::select! {
             () = archive_changed => {}
             Ok(()) = health.changed() => {}
@@ -172,7 +181,9 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
 
 /// Signs `record`, and writes it to the snapshot directory.
 async fn write_record(service: &SnapshotService, record: TimelineRecord) -> Result<(), AppError> {
-    let (dir, timeline, reason) = (dir(service), record.timeline.clone(), record.reason);
+    let dir = dir(service);
+    let timeline = record.timeline.clone();
+    let reason = record.reason;
     blocking(move || {
         save::prepare_own_dir(&dir)?;
         Ok::<_, AppError>(RecordFile::sign(&record)?.write(&dir)?)
@@ -190,7 +201,8 @@ pub(crate) async fn record_fork(
     shared: ArchivePoint,
     cause: DivergenceCause,
 ) -> Result<(), AppError> {
-    let (node, revision) = (&service.context.config.node_name, shared.revision);
+    let node = &service.context.config.node_name;
+    let revision = shared.revision;
     if service.context.external.is_none() {
         let record =
             TimelineRecord::new(timeline.clone(), RecordReason::Continued, node, clock::unix_millis(clock::now()));
@@ -235,12 +247,15 @@ impl TimelineKeeper {
         needs_survey |= std::mem::replace(&mut self.configured, configured) != self.configured;
         needs_survey |=
             service.archive.is_timeline_confirmed(&service.settings()) && std::mem::take(&mut self.awaits_comparison);
+
         if !needs_survey && polls(service, view) && schedule.take_poll() {
             needs_survey = self.have_records_changed(service).await.unwrap_or(true);
         }
+
         if !needs_survey {
             return;
         }
+
         match Box::pin(self.survey(service, view, timeline)).await {
             Ok(pause) => {
                 self.logged.clear();
@@ -292,12 +307,15 @@ impl TimelineKeeper {
             let earlier = unchecked_start.filter(|start| start.point.timeline == *timeline);
             self.unchecked_start = earlier.or(Some(UncheckedStart { point, time_ms }));
         }
-        let (locator, node) = (locator(service, &timeline.cluster_id)?, &service.context.config.node_name);
+
+        let locator = locator(service, &timeline.cluster_id)?;
+        let node = &service.context.config.node_name;
         let mut catalog = locator.catalog().await?;
         let copied_at = catalog.copied_at(timeline);
         if copied_at.is_some() {
             leave_timeline(service, timeline);
         }
+
         let start = self.unchecked_start.as_ref();
         if let Some(next) =
             Box::pin(timeline_without_archive(service, view, &catalog, timeline, copied_at, start)).await?
@@ -305,15 +323,19 @@ impl TimelineKeeper {
             self.surveyed = Some((next, false));
             return Ok(Duration::ZERO);
         }
+
         if self.unchecked_start.is_some() {
             if catalog.bucket_failure.is_none() {
                 self.unchecked_start = None;
             }
-            let (data, start) = (service.context.data.clone(), self.unchecked_start.clone());
+            let data = service.context.data.clone();
+            let start = self.unchecked_start.clone();
             blocking(move || served::update(&data, |served| served.unchecked_start = start)).await??;
         }
+
         let missing = pending.iter().filter_map(|change| change.missing_record(&catalog.facts, &catalog.graph, node));
         let mut missing: Vec<TimelineRecord> = missing.collect();
+
         // A server that returns to a timeline voids the claim on it at once, whether or not it is the leader.
         let has_returned = pending.last().is_some_and(|change| change.from.is_some());
         let is_deferred = !service.archive.is_timeline_confirmed(&service.settings());
@@ -331,18 +353,22 @@ impl TimelineKeeper {
             let is_image = !self.has_caught_up && catalog.bucket_records.iter().any(is_forgotten);
             missing.push(TimelineRecord { divergence: is_image.then_some(DivergenceCause::WentBack), ..record });
         }
+
         // The other servers may not have recorded their part of the move yet.
         let is_moving = machine_start.moved_at.is_some()
             && clock::unix_millis(clock::now()).abs_diff(machine_start.time_ms) <= MAX_START_SPREAD_MS;
         missing.extend(settings_record(service, &catalog, timeline, machine_start));
+
         if !missing.is_empty() {
             for record in missing {
                 write_record(service, record).await?;
             }
             catalog = locator.catalog().await?;
         }
+
         let is_complete = publish(service, &catalog);
         catalog.require_all_stores()?;
+
         self.bucket = catalog.bucket.as_ref().map(|bucket| bucket.0.clone());
         self.uploaded = catalog.bucket_records.iter().map(|file| file.id.clone()).collect();
         if let Some(store) = &self.bucket {
@@ -357,17 +383,21 @@ impl TimelineKeeper {
                 }
             }
         }
+
         self.known = catalog.local_records.iter().chain(&catalog.bucket_records).map(|file| file.id.clone()).collect();
         let has_open_claims = !catalog.graph.open_claims(timeline).is_empty();
         self.awaits_comparison = is_deferred && has_open_claims;
         self.has_caught_up |= !self.awaits_comparison;
+
         if !self.awaits_comparison {
             let data = service.context.data.clone();
             blocking(move || served::update(&data, |served| served.pending.retain(|change| !pending.contains(change))))
                 .await??;
         }
+
         let is_uploaded = self.bucket.is_some() && !has_open_claims;
         *service.record_upload.lock() = is_uploaded.then(|| (timeline.clone(), RecordUpload::Uploaded));
+
         Ok(if is_moving {
             poll_interval().min(MOVE_INTERVAL)
         } else if is_complete && !has_open_claims {
@@ -381,7 +411,9 @@ impl TimelineKeeper {
 /// Notes that the server is serving `timeline` on this machine.
 async fn note_served(service: &SnapshotService, timeline: &Timeline) -> Result<ServedTimelines, AppError> {
     note_machine(service, timeline).await?;
-    let (data, timeline, time_ms) = (service.context.data.clone(), timeline.clone(), clock::unix_millis(clock::now()));
+    let data = service.context.data.clone();
+    let timeline = timeline.clone();
+    let time_ms = clock::unix_millis(clock::now());
     Ok(blocking(move || served::update(&data, |served| served.serve(&timeline, time_ms))).await??)
 }
 
@@ -398,6 +430,7 @@ async fn timeline_without_archive(
     if !chooses_timeline(service) {
         return Ok(None);
     }
+
     let graph = &catalog.graph;
     // Clients may have written past the lost revisions before the bucket could be listed.
     let outdated = start.filter(|start| {
@@ -405,20 +438,21 @@ async fn timeline_without_archive(
             |one: &SnapshotFacts| SnapshotFacts { timeline: Some(graph.placement.timeline_of(one)), ..one.clone() };
         start.point.timeline == *timeline && catalog.facts.snapshots.iter().any(|one| start.lacks(&placed(one)))
     });
+
     let head = connect(service).await?.head().await?;
     let has_gone_back = outdated.is_some() || graph.summary(timeline).last_revision > head.revision;
     if head.cluster_id != timeline.cluster_id || (copied_at.is_none() && !has_gone_back) {
         return Ok(None);
     }
+
     // Another member may have just left the timeline for the same reason.
     view.fresh().await;
     if let Some(followed) = timeline_of_members(view, &timeline.cluster_id).filter(|theirs| theirs > timeline) {
         return Ok(Some(followed));
     }
-    let (next, cause) = (
-        graph.unused_after(timeline),
-        if copied_at.is_some() { DivergenceCause::Copied } else { DivergenceCause::WentBack },
-    );
+
+    let next = graph.unused_after(timeline);
+    let cause = if copied_at.is_some() { DivergenceCause::Copied } else { DivergenceCause::WentBack };
     let revision = outdated.map_or(head.revision, |start| start.point.revision);
     let shared = copied_at.unwrap_or(ArchivePoint { timeline: timeline.clone(), revision });
     record_fork(service, &next, shared, cause).await?;
@@ -433,7 +467,8 @@ fn settings_record(
     timeline: &Timeline,
     machine: MachineStart,
 ) -> Option<TimelineRecord> {
-    let (config, node) = (service.settings(), &service.context.config.node_name);
+    let config = service.settings();
+    let node = &service.context.config.node_name;
     let own = catalog
         .settings_records
         .iter()
@@ -460,6 +495,7 @@ fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
     let Some(own) = catalog.viewer.timeline.as_ref().map(|timeline| catalog.graph.history(timeline)) else {
         return true;
     };
+
     let rivals = catalog.graph.rivals(&own);
     let previous = service.timelines.borrow().rivals.clone();
     for rival in rivals.iter().filter(|rival| !previous.contains(&rival.head)) {
@@ -471,12 +507,14 @@ fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
             catalog.describe_history(rival)
         );
     }
+
     let conflicts = match (&service.context.external, &catalog.bucket_failure) {
         (Some(_), _) => Vec::new(),
         // The bucket has the other history, and may have the operator's decision.
         (None, Some(_)) => service.timelines.borrow().conflicts.clone(),
         (None, None) => catalog.conflicts(&own, &service.context.config.invocation),
     };
+
     let is_fork =
         |one: &Timeline| one.cluster_id == own.head.cluster_id && catalog.graph.summary(one).diverged_from().is_some();
     let move_warning = match &catalog.bucket_failure {
@@ -486,6 +524,7 @@ fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
     if let (Some(warning), None) = (&move_warning, &service.timelines.borrow().move_warning) {
         tracing::warn!(code = warning.code.name(), next = warning.next, "{}", warning.message);
     }
+
     let state = TimelineState {
         move_warning,
         has_forked: service.timelines.borrow().has_forked || catalog.graph.timelines().any(is_fork),
@@ -494,6 +533,7 @@ fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
         rivals: rivals.into_iter().map(|rival| rival.head).collect(),
     };
     service.timelines.send_if_modified(|old| std::mem::replace(old, state.clone()) != state);
+
     // A copy writes its record before its first base.
     let is_beginning = |one: &Timeline| {
         let summary = catalog.graph.summary(one);

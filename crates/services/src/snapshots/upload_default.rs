@@ -19,7 +19,8 @@ use crate::context::ServerContext;
 /// without a record, such as an imported snapshot, keeps the default of the cluster that it has replaced. If there was
 /// none, the cluster is new, and uploads.
 pub(crate) async fn learn(context: &ServerContext, cluster_id: &str, recorded: Option<bool>) {
-    let (data, id) = (context.data.clone(), cluster_id.to_owned());
+    let data = context.data.clone();
+    let id = cluster_id.to_owned();
     let is_on = blocking(move || {
         let known = served::load(&data);
         let is_on = recorded.unwrap_or(known.uploading_cluster.is_some() || known.is_first_data)
@@ -28,7 +29,8 @@ pub(crate) async fn learn(context: &ServerContext, cluster_id: &str, recorded: O
             tracing::warn!("this data is from a cluster that only uploads its archive if etcd-s3-archive is set");
         }
         if let Err(error) = served::update(&data, |served| {
-            (served.uploading_cluster, served.is_first_data) = (is_on.then_some(id), false);
+            served.uploading_cluster = is_on.then_some(id);
+            served.is_first_data = false;
         }) {
             log_failure!(warn, ErrorReport::of(&error), "cannot remember the cluster's default for etcd-s3-archive");
         }

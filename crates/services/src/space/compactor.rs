@@ -30,17 +30,22 @@ impl EarlyCompactor {
     pub(super) async fn step(&mut self, service: &SpaceService) -> Result<(), AppError> {
         let was_postponed = self.obstacle.take().is_some();
         let Ok(member) = service.context.facts() else { return Ok(()) };
-        let (quota, file) = (service.context.quota(), member.db_size.unsigned_abs());
+
+        let quota = service.context.quota();
+        let file = member.db_size.unsigned_abs();
         let is_full = has_nospace_alarm(&member) && !has_room(file, quota);
         let facts = CompactionFacts { quota, is_leader: member.is_leader, is_full };
         let Some(due) = self.pacer.observe(&service.series.borrow(), &facts) else { return Ok(()) };
+
         if !service.may_compact().await {
             return Ok(());
         }
+
         let failed = |source| MaintenanceError::Etcd { act: "compact its history", source };
         let time_limit = quorate_plan::timeout::compaction(file);
         let mut client = connect(&service.maintenance, time_limit).await?;
         let compacted = client.oldest_revision().await.map_err(failed)?;
+
         if due.revision(compacted, None).is_none() {
             return Ok(());
         }
@@ -48,6 +53,7 @@ impl EarlyCompactor {
             self.pacer.postpone(member.db_in_use.unsigned_abs());
             return Ok(());
         }
+
         let sender = quorate_plan::membership::member_number(&member.member_id);
         let ask = |compaction_seconds| {
             service.find_obstacle(ReclaimStep::Compact, ReadinessRequest { compaction_seconds, sender })
@@ -57,6 +63,7 @@ impl EarlyCompactor {
             self.obstacle = ask(None).await;
             return Ok(());
         }
+
         self.obstacle = ask(Some(time_limit.as_secs())).await;
         let done = match self.obstacle {
             None => self.compact(service, &mut client, &member, due, compacted).await,
@@ -87,7 +94,8 @@ impl EarlyCompactor {
             return Ok(());
         }
 
-        let (began, kept_seconds) = (Instant::now(), service.series.borrow().seconds_after(compact_revision));
+        let began = Instant::now();
+        let kept_seconds = service.series.borrow().seconds_after(compact_revision);
         self.pacer.begin(&service.series.borrow(), compact_revision);
         let is_compacted = client.compact(compact_revision).await?;
         self.pacer.finish(began.elapsed().as_secs());
@@ -113,7 +121,8 @@ impl EarlyCompactor {
 
 /// Returns the newest revision that any server is known to have archived, or `None` if no server has an archive.
 fn archived_revision(service: &SpaceService, member: &MemberHealth) -> Option<i64> {
-    let (own, view) = (service.snapshots.archive.status(&service.snapshots.settings()), service.view.latest());
+    let own = service.snapshots.archive.status(&service.snapshots.settings());
+    let view = service.view.latest();
     let others = view.iter().flat_map(|view| view.statuses.values()).filter_map(|status| status.archive.as_ref());
     let archives = || others.clone().chain(&own);
     let timelines = archives().filter_map(|archive| archive.timeline.as_ref());

@@ -47,9 +47,11 @@ struct PackedSize {
 impl AutoDefragmenter {
     /// Does what is due. Maintenance mode postpones a defragmentation, but not the disarming.
     pub(super) async fn step(&mut self, service: &SpaceService) -> Result<(), AppError> {
-        let Some(member) = service.context.facts().ok().filter(|_| self.retry_at <= Some(Instant::now())) else {
+        let Ok(member) = service.context.facts() else { return Ok(()) };
+        if self.retry_at.is_some_and(|at| Instant::now() < at) {
             return Ok(());
-        };
+        }
+
         self.obstacle = None;
         let threshold = service.maintenance.settings().defrag_threshold;
         let mut seen = DatabaseStats {
@@ -60,12 +62,15 @@ impl AutoDefragmenter {
             threshold,
             since_last: service.maintenance.since_last_attempt(),
         };
+
         if seen.is_alarmed && defrag::has_room(seen.size, seen.quota) {
             self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
             return if self.is_harmless(service, ReclaimStep::Disarm).await { disarm(service).await } else { Ok(()) };
         }
+
         if !seen.is_alarmed {
-            (self.measured, self.futile_size) = (None, None);
+            self.measured = None;
+            self.futile_size = None;
         }
         if defrag::should_count(&seen) && !service.is_paused().await {
             let packed = self.packed_size(service, &seen).await?;
@@ -73,12 +78,14 @@ impl AutoDefragmenter {
                 seen.in_use = seen.in_use.min(packed);
             }
         }
+
         let is_due = match defrag::decide(&seen) {
             DefragAction::Nothing | DefragAction::Disarm => false,
             _ if seen.is_alarmed => true,
             DefragAction::NearQuota => can_be_spared(service, &member),
             DefragAction::Worth => true,
         };
+
         let step = if seen.is_alarmed { ReclaimStep::Repair } else { ReclaimStep::Defragment };
         if is_due && !service.is_paused().await && self.is_harmless(service, step).await {
             self.defragment(service, &seen).await?;
@@ -94,7 +101,8 @@ impl AutoDefragmenter {
     async fn defragment(&mut self, service: &SpaceService, seen: &DatabaseStats) -> Result<(), AppError> {
         let announce = || {
             if defrag::decide(seen) == DefragAction::NearQuota {
-                let (size, quota) = (format_bytes(seen.size), format_bytes(seen.quota));
+                let size = format_bytes(seen.size);
+                let quota = format_bytes(seen.quota);
                 tracing::warn!(
                     event = "defragment-due",
                     size,
@@ -103,13 +111,17 @@ impl AutoDefragmenter {
                 );
             }
         };
+
         let began = Instant::now();
         let done = maintenance::defragment_automatically(&service.maintenance, seen.is_alarmed, announce).await;
+
         let now = Instant::now();
         match &done {
             Ok(done) => {
-                self.futile_size = Some(seen.in_use).filter(|_| !defrag::has_room(done.after.file, seen.quota));
-                (self.retry_at, self.failures) = (None, 0);
+                let has_room = defrag::has_room(done.after.file, seen.quota);
+                self.futile_size = if has_room { None } else { Some(seen.in_use) };
+                self.retry_at = None;
+                self.failures = 0;
             }
             Err(_) if service.maintenance.since_last_attempt().is_some_and(|since| since <= began.elapsed()) => {
                 self.retry_at = Some(now + SNAPSHOT_BACKOFF.nth_delay(self.failures).min(MAX_FAILURE_INTERVAL));

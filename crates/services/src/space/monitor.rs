@@ -43,8 +43,10 @@ pub async fn run(service: Arc<SpaceService>) {
 }
 
 async fn sample(service: &SpaceService, spare: &SpareWatch) {
-    let (context, began) = (&service.context, Instant::now());
-    let (mut health, mut cluster_id) = (context.health.clone(), String::new());
+    let context = &service.context;
+    let began = Instant::now();
+    let mut health = context.health.clone();
+    let mut cluster_id = String::new();
     loop {
         let facts = health.borrow_and_update().facts().ok().cloned();
         let (Some(facts), Some(size)) = (facts, context.db_size()) else {
@@ -60,16 +62,18 @@ async fn sample(service: &SpaceService, spare: &SpareWatch) {
         service.series.send_modify(|series| {
             // After a restore, the earlier samples describe other data.
             if cluster_id != facts.cluster_id || series.latest().is_some_and(|last| last.revision > facts.revision) {
-                (*series, cluster_id) = (SpaceSeries::default(), facts.cluster_id.clone());
+                *series = SpaceSeries::default();
+                cluster_id.clone_from(&facts.cluster_id);
                 service.is_measured_near_quota.store(false, Ordering::Relaxed);
             }
-            let observed_ms = series.latest().filter(|_| is_observed).map_or(0, |last| at_ms - last.at_ms);
+            let observed_ms = if is_observed { series.latest().map_or(0, |last| at_ms - last.at_ms) } else { 0 };
             series.push(reading, archive.writes.take(observed_ms));
         });
         service.is_measured_near_quota.fetch_and(service.is_near_quota(), Ordering::Relaxed);
         update_forecast(service, &facts).await;
 
-        let (quota, rate) = (context.quota(), service.series.borrow().fill_rate(0));
+        let quota = context.quota();
+        let rate = service.series.borrow().fill_rate(0);
         let is_urgent = quota > 0 && rate.saturating_mul(URGENT_SECONDS) > quota.saturating_sub(size.in_use);
         let needs_watch = archive.received_revision().is_none()
             && (is_urgent
@@ -96,11 +100,12 @@ async fn update_forecast(service: &SpaceService, member: &MemberHealth) {
     // Reading the maintenance mode takes a request, so only do that if it makes a difference.
     let is_postponed = service.postponed.lock().is_some();
     let found = if managed != unmanaged && !is_postponed && service.may_compact().await { managed } else { unmanaged };
-    *service.forecast.lock() = found.filter(|_| !has_nospace_alarm(member));
+    *service.forecast.lock() = if has_nospace_alarm(member) { None } else { found };
 }
 
 async fn watch_writes(service: &SpaceService, spare: &SpareWatch) {
-    let (mut is_wanted, mut child) = (spare.is_wanted.subscribe(), service.context.child.clone());
+    let mut is_wanted = spare.is_wanted.subscribe();
+    let mut child = service.context.child.clone();
     while is_wanted.wait_for(|is_wanted| *is_wanted).await.is_ok() {
         child.mark_unchanged();
         // An open watch would delay etcd's shutdown.
@@ -122,11 +127,14 @@ async fn watch_writes(service: &SpaceService, spare: &SpareWatch) {
 }
 
 async fn count_writes(service: &SpaceService, spare: &SpareWatch) -> Result<(), AppError> {
-    let (mut client, archive) = (connect(&service.snapshots).await?, &service.snapshots.archive);
+    let mut client = connect(&service.snapshots).await?;
+    let archive = &service.snapshots.archive;
     let after = client.revision().await?;
     let mut stream = client.watch_all(after + 1).await?;
     spare.is_open.store(true, Ordering::Relaxed);
-    while let Some(batch) = stream.next().await?.filter(|_| archive.received_revision().is_none()) {
+    while let Some(batch) = stream.next().await?
+        && archive.received_revision().is_none()
+    {
         archive.writes.count(&batch, after);
     }
     Ok(())

@@ -18,8 +18,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// on trial.
 pub async fn run(service: Arc<SpaceService>, decided: impl Future<Output = ()>) {
     decided.await;
-    let (mut compactor, mut defragmenter) = (EarlyCompactor::default(), AutoDefragmenter::default());
-    let (mut series, mut next_report) = (service.series.subscribe(), Instant::now());
+    let mut compactor = EarlyCompactor::default();
+    let mut defragmenter = AutoDefragmenter::default();
+    let mut series = service.series.subscribe();
+    let mut next_report = Instant::now();
     let mut report = |result: Result<(), AppError>| match result {
         Err(failure) if failure.exit() != AppExitCode::Busy && Instant::now() >= next_report => {
             next_report = Instant::now() + LOG_INTERVAL;

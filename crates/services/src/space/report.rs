@@ -66,7 +66,8 @@ impl ReadAt for CancellableDatabase {
 /// Checks that a temporary copy of `bytes` leaves room in `dir`, because etcd may be writing to the same disk.
 pub(super) async fn require_room(dir: PathBuf, bytes: u64) -> Result<(), AppError> {
     const RESERVED_FREE_BYTES: u64 = 128 << 20;
-    let (what, remedy) = ("a temporary copy of the database", "free up space on that disk");
+    let what = "a temporary copy of the database";
+    let remedy = "free up space on that disk";
     Ok(blocking(move || OutOfSpace::check(what, bytes + RESERVED_FREE_BYTES, host::free_bytes(&dir), &dir, remedy))
         .await??)
 }
@@ -79,9 +80,11 @@ pub async fn measure(database: MeasuredDatabase<'_>, limits: SpaceLimits, top: u
         }
         MeasuredDatabase::External { etcd, .. } => Box::pin(etcd.source()).await?.client,
     };
+
     let size = client.size().await.map_err(PinnedDatabaseError::Stream)?;
     // Query the alarms directly, because the last health check may be seconds old.
     let alarms = client.source().await.map(|source| source.alarms);
+
     let live = match database {
         MeasuredDatabase::Local { data, .. } => {
             if size.in_use > MAX_STREAMED_BYTES && data.datastore().is_some_and(|datastore| !datastore.is_etcd()) {
@@ -94,6 +97,7 @@ pub async fn measure(database: MeasuredDatabase<'_>, limits: SpaceLimits, top: u
             PinnedDatabase::receive(&mut client, scratch_dir).await?
         }
     };
+
     let job = CancelOnDrop(JobControl::default());
     let live = CancellableDatabase(live, job.0.clone());
     // The connection that pins the pages stays on this runtime, while another thread reads them.
@@ -102,11 +106,13 @@ pub async fn measure(database: MeasuredDatabase<'_>, limits: SpaceLimits, top: u
         live.0.check().map(|()| usage)
     };
     let DetailedUsage { keyspace: usage, largest, leases } = blocking(read).await???;
+
     let largest = largest.map(|(name, share)| {
         let PrefixSpace { name: prefix, keys, key_bytes, bytes, .. } = prefix_space(&name, &share);
         LargestPrefix { prefix, keys, key_bytes, bytes }
     });
     let prefixes = largest_prefixes(&usage, top);
+
     Ok(SpaceReport {
         size: size.file,
         in_use: size.in_use,

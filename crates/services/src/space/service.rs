@@ -76,7 +76,8 @@ impl SpaceService {
 
     /// Returns the size of the free pages that need no attention, because this server removes them if necessary.
     pub(crate) fn reusable_bytes(&self) -> u64 {
-        self.context.db_size().filter(|_| self.may_repair()).map_or(0, |size| size.file.saturating_sub(size.in_use))
+        let Some(size) = self.context.db_size() else { return 0 };
+        if self.may_repair() { size.file.saturating_sub(size.in_use) } else { 0 }
     }
 
     pub(super) fn is_near_quota(&self) -> bool {
@@ -103,7 +104,9 @@ impl SpaceService {
         *since = obstacle.as_ref().map(|_| since.unwrap_or_else(Instant::now));
         let has_lasted = since.is_some_and(|since| since.elapsed() >= OPEN_SNAPSHOT_GRACE);
         let reported = obstacle.filter(|obstacle| has_lasted || obstacle.reason != ObstacleReason::OpenSnapshot);
-        if let Some(obstacle) = reported.as_ref().filter(|_| self.postponed.lock().is_none()) {
+
+        let is_new = self.postponed.lock().is_none();
+        if is_new && let Some(obstacle) = &reported {
             tracing::warn!(event = "reclaim-postponed", "not reclaiming database space, because {}", obstacle.cause());
         }
         let prefix = || busiest_prefix(&self.series.borrow(), self.context.quota());
@@ -121,7 +124,7 @@ impl SpaceService {
         SpaceOutlook {
             forecast,
             leases: (are_leases_growing || (is_near && are_leases_largest)).then_some(contents.leases),
-            largest: contents.largest.filter(|_| is_near),
+            largest: if is_near { contents.largest } else { None },
             shortened: self.shortened.lock().filter(|(at, _)| at.elapsed() < SHORTENED_TTL).map(|(_, history)| history),
             postponed: self.postponed.lock().clone(),
         }
@@ -130,7 +133,8 @@ impl SpaceService {
     /// Returns the findings with the last early compaction of any server, because all members share their history.
     #[must_use]
     pub fn outlook(&self) -> SpaceOutlook {
-        let (own, view) = (self.own_outlook(), self.view.latest());
+        let own = self.own_outlook();
+        let view = self.view.latest();
         let others = || view.iter().flat_map(|view| view.statuses.values()).map(|status| &status.space);
         let shortened = others().filter_map(|other| other.shortened).chain(own.shortened);
         SpaceOutlook { shortened: shortened.max_by_key(|history| history.compact_revision), ..own }
@@ -156,23 +160,27 @@ impl SpaceService {
     /// Measures the contents of the database. Returns `None` if another operation needs the database, because a
     /// defragmentation would block all requests while it waits for the measurement.
     pub(super) async fn measure_contents(&self) -> Result<Option<SpaceReport>, AppError> {
-        let (context, job) = (&self.context, JobControl::default());
+        let context = &self.context;
+        let job = JobControl::default();
         let Some(_turn) = self.snapshots.lock.acquire_in_background(&job) else { return Ok(None) };
         if self.snapshots.lock.expects_compaction() {
             return Ok(None);
         }
+
         let _surveying = self.snapshots.lock.begin_survey();
         let url = ListenAddresses::local_client_url(&context.config);
         let database = match &context.external {
             Some(external) => MeasuredDatabase::External { etcd: &external.etcd, scratch_dir: context.data.root() },
             None => MeasuredDatabase::Local { data: &context.data, client_url: &url },
         };
+
         let is_copied = context.external.is_some() || !context.binary.datastore.is_etcd();
         if is_copied && context.facts().is_ok_and(|member| !has_nospace_alarm(&member)) {
             // The copy must not take the room that the archive needs to keep recording.
             let size = context.db_size().unwrap_or_default().file;
             report::require_room(context.data.root().to_path_buf(), size + reserved_bytes(&self.snapshots)).await?;
         }
+
         let limits = SpaceLimits { quota: context.quota(), disk_free: None };
         let is_near = self.is_near_quota();
         let report = tokio::select! {
@@ -180,6 +188,7 @@ impl SpaceService {
             () = self.wait_until_database_is_needed(&job) => return Ok(None),
             () = context.wait_for_shutdown() => return Ok(None),
         };
+
         *self.contents.lock() = Some(report.clone());
         self.is_measured_near_quota.store(is_near, Ordering::Relaxed);
         Ok(Some(report))

@@ -24,8 +24,11 @@ const EXTERNAL_TTL: Duration = Duration::from_secs(86_400);
 
 pub(super) async fn run(service: &SpaceService) {
     let mut series = service.series.subscribe();
-    let (mut last, mut is_failing, mut backoff) = (None, false, SNAPSHOT_BACKOFF);
+    let mut last = None;
+    let mut is_failing = false;
+    let mut backoff = SNAPSHOT_BACKOFF;
     let mut settings = service.snapshots.watch_settings();
+
     while series.changed().await.is_ok() {
         let Some(now) = series.borrow().latest() else { continue };
         let is_current = |(then, expiry): (SizeReading, Instant)| {
@@ -35,22 +38,27 @@ pub(super) async fn run(service: &SpaceService) {
         if (last.is_some_and(is_current) && !lacks_largest_prefix(service)) || !is_needed(service, now) {
             continue;
         }
+
         let began = Instant::now();
         let measured = service.measure_contents().await;
         let took = began.elapsed();
+
         match measured {
             Ok(None) => {}
             Ok(Some(report)) => {
                 let ttl =
                     if service.context.external.is_some() { EXTERNAL_TTL } else { MIN_TTL.max(took * TTL_FACTOR) };
-                (last, is_failing) = (Some((now, began + ttl)), false);
+                last = Some((now, began + ttl));
+                is_failing = false;
                 backoff.reset();
+
                 let key_bytes = report.key_bytes + report.own_key_bytes;
                 let reading = ContentsReading { at_ms: now.at_ms, key_bytes, lease_bytes: report.leases.bytes };
                 service.series.send_modify(|series| series.push_contents(reading));
             }
             Err(failure) => {
-                (*service.contents.lock(), last) = (None, None);
+                *service.contents.lock() = None;
+                last = None;
                 if !std::mem::replace(&mut is_failing, true) {
                     log_failure!(warn, failure.to_report(), "cannot measure what fills the database");
                 }
@@ -60,6 +68,7 @@ pub(super) async fn run(service: &SpaceService) {
                 }
             }
         }
+
         // An operator who is looking at a nearly full database must not wait long for the first result.
         let was_near = service.is_near_quota();
         let _ =
@@ -72,7 +81,8 @@ fn lacks_largest_prefix(service: &SpaceService) -> bool {
 }
 
 fn is_needed(service: &SpaceService, now: SizeReading) -> bool {
-    let (outlook, quota) = (service.outlook(), service.context.quota());
+    let outlook = service.outlook();
+    let quota = service.context.quota();
     match outlook.forecast.map(|forecast| forecast.cause) {
         _ if service.is_near_quota() => true,
         Some(GrowthCause::Unknown | GrowthCause::Leases) => true,

@@ -51,6 +51,7 @@ pub(super) async fn reconcile(
     opened: &mut Option<OpenedRecord>,
 ) -> Result<(), TokenError> {
     finish_pending(service, client).await?;
+
     for _ in 0..MAX_ATTEMPTS {
         let trust = RecordVerifier::load(&service.context, facts.cluster_id.clone()).await?;
         let listing = trust.list(client, opened).await?;
@@ -60,9 +61,11 @@ pub(super) async fn reconcile(
             (listing.count > 0).then_some(listing.uploads_archive),
         )
         .await;
+
         let state = load_state(service).await?;
         let shares_database = service.context.binary.datastore.is_shared();
         let action = bootstrap::plan(state.generation, &listing.found, facts.members == 1 && !shares_database);
+
         // A server of a shared database can run indefinitely without any other server to get the new token from, so it
         // records that its token was replaced.
         let replaced_by = match action {
@@ -76,6 +79,7 @@ pub(super) async fn reconcile(
         if replaced_by != state.replaced_by {
             write_state(service, TokenState { replaced_by, ..state.clone() }).await?;
         }
+
         if let (Some(generation), BootstrapAction::Keep { .. } | BootstrapAction::Replace { .. }) =
             (replaced_by, &action)
         {
@@ -87,6 +91,7 @@ pub(super) async fn reconcile(
             publish_seal(service, None);
             return Err(TokenError::Outdated { generation, why: None });
         }
+
         let (record, is_new) = match &action {
             BootstrapAction::OutdatedCas => return Err(TokenError::OutdatedCas),
             BootstrapAction::Replace { generation } => {
@@ -99,6 +104,7 @@ pub(super) async fn reconcile(
                 (record.clone(), false)
             }
         };
+
         // The transaction of an interrupted rotation may still be in flight. Rewriting the record fences it off,
         // because it fails if the keys have changed.
         let is_fenced = state.pending.is_some();
@@ -111,8 +117,10 @@ pub(super) async fn reconcile(
                 continue;
             }
         }
+
         log_change(&record, is_new, listing.count);
         clear_fenced_rotation(service, is_fenced).await?;
+
         return match action {
             BootstrapAction::Outdated { generation, .. } => {
                 fetch_rotated_token(service, facts, &record, generation, opened).await
@@ -124,7 +132,8 @@ pub(super) async fn reconcile(
 }
 
 fn log_change(record: &BootstrapRecord, is_new: bool, count: i64) {
-    let (seal, generation) = (record.seal.id(), record.generation);
+    let seal = record.seal.id();
+    let generation = record.generation;
     if is_new {
         tracing::info!(
             event = "bootstrap-stored",
@@ -221,7 +230,8 @@ async fn clear_fenced_rotation(service: &TokenService, is_fenced: bool) -> Resul
 
 /// Applies a rotation that is already stored in etcd to this server's token files and memory. The call is idempotent.
 pub(super) async fn apply_rotation(service: &TokenService, rotation: PendingRotation) -> Result<(), TokenError> {
-    let (data, password) = (service.context.data.clone(), rotation.password());
+    let data = service.context.data.clone();
+    let password = rotation.password();
     let written = {
         let password = password.clone();
         blocking(move || {
@@ -248,6 +258,7 @@ async fn fetch_rotated_token(
     opened: &mut Option<OpenedRecord>,
 ) -> Result<(), TokenError> {
     publish_seal(service, None);
+
     let configured =
         service.context.config.token.as_ref().and_then(|token| quorate_pki::token::password_in(token).ok());
     if let Some(password) = configured.filter(|password| *password != service.context.token.password())
@@ -255,6 +266,7 @@ async fn fetch_rotated_token(
     {
         return Ok(());
     }
+
     // Just after a start, the addresses of the other launchers may not have been read yet.
     let members = service.cluster.current_members(facts).await.unwrap_or_else(|_| facts.member_list.clone());
     let mut last = None;
@@ -298,7 +310,8 @@ async fn try_password(
 
 /// Returns true if `password` opens the record's seal.
 pub(super) async fn password_opens_record(record: &BootstrapRecord, password: &Secret) -> Result<bool, TokenError> {
-    let (seal, password) = (record.seal.clone(), password.clone());
+    let seal = record.seal.clone();
+    let password = password.clone();
     match blocking(move || seal.open(password.reveal())).await? {
         Ok(_) => Ok(true),
         Err(quorate_pki::PkiError::SealClosed) => Ok(false),
@@ -314,7 +327,8 @@ pub async fn seal_for_snapshot(context: &ServerContext) -> Option<SealedCaBundle
         return Some(seal.clone());
     }
     let sealed = async {
-        let (data, token) = (context.data.clone(), context.token.current());
+        let data = context.data.clone();
+        let token = context.token.current();
         let bundle = blocking(move || CaBundle::load(&data)).await??;
         Ok::<_, TokenError>(SealedCaBundle::close(&bundle, &*token.key().await?, &token.parameters())?)
     };

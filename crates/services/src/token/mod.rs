@@ -41,13 +41,16 @@ pub async fn run(service: Arc<TokenService>) {
     let mut token = service.context.token.subscribe();
     let period = faults::tunable("QUORATE_TEST_BOOTSTRAP_MS", CHECK_INTERVAL);
     let mut last = ReportDeduplicator::default();
+
     loop {
         if health.wait_for(|health| matches!(health, EtcdHealth::Healthy(_))).await.is_err() {
             return;
         }
+
         let checked = Box::pin(check::check(&service)).await;
         let pause =
             if matches!(checked, Err(TokenError::Outdated { .. })) { period.min(LEARN_INTERVAL) } else { period };
+
         match checked {
             Ok(()) => last.clear(),
             // etcd is no longer healthy, and the health monitor reports why.
@@ -59,6 +62,7 @@ pub async fn run(service: Arc<TokenService>) {
                 }
             }
         }
+
         tokio::select! {
             () = tokio::time::sleep(with_jitter(pause)) => {}
             () = service.check_now.notified() => {}

@@ -90,20 +90,24 @@ impl RecordVerifier {
         if record.cluster_id != self.cluster_id || record_key(&record.seal.id()) != key {
             return foreign;
         }
+
         let generation = record.generation;
         if opened.as_ref().is_some_and(|opened| opened.value == value && Arc::ptr_eq(&opened.token, &self.token)) {
             return Ok((BootstrapRecordState::Opened { generation }, Some(record)));
         }
+
         let password = if record.seal.kdf == self.token.parameters() {
             self.token.key().await?
         } else {
-            let (password, kdf) = (self.token.password(), record.seal.kdf);
+            let password = self.token.password();
+            let kdf = record.seal.kdf;
             match blocking(move || PasswordKey::derive(password.reveal(), &kdf)).await? {
                 Ok(key) => Arc::new(key),
                 Err(PkiError::KdfParameters) => return foreign,
                 Err(error) => return Err(error.into()),
             }
         };
+
         match record.seal.open_with(&password) {
             // Compare the keys and not the certificates, which can differ during a CA rotation.
             Ok(bundle) if bundle.server.key == self.bundle.server.key && bundle.peer.key == self.bundle.peer.key => {
@@ -130,7 +134,9 @@ impl RecordVerifier {
         let Some(record) = BootstrapRecord::unverified(value).filter(is_of_cluster) else {
             return Ok(BootstrapRecordState::Foreign);
         };
-        let (data, password, own_key) = (self.data.clone(), self.token.password(), self.bundle.server.key.clone());
+        let data = self.data.clone();
+        let password = self.token.password();
+        let own_key = self.bundle.server.key.clone();
         let is_newer = blocking(move || match record.seal.open(password.reveal()) {
             Ok(bundle) => Ok(bundle.server.key != own_key && !has_had_authority(&data, &bundle.server.certificate)?),
             Err(PkiError::SealClosed) => Ok(record.generation > TokenState::load(&data)?.generation),
@@ -153,11 +159,13 @@ impl RecordVerifier {
             count: keys.count,
             uploads_archive: false,
         };
+
         for name in keys.names {
             let Ok(key) = String::from_utf8(name) else { continue };
             if !is_record_key(&key) {
                 continue;
             }
+
             let Some(value) = client.own_value(&key).await? else { continue };
             listing.uploads_archive |= BootstrapRecord::unverified(&value).is_some_and(|one| one.uploads_archive);
             let (content, record) = self.classify(&key, &value, opened).await?;

@@ -47,7 +47,8 @@ async fn write(service: &TokenService, ids: Vec<String>) -> Result<(), AppError>
 /// Records that the current seal is about to be replaced. The caller holds the token lock. A failure is only logged,
 /// because a rotation may be urgent.
 pub(super) async fn record(service: &TokenService) {
-    let (mut ids, id) = (read(service).await, current_seal(service).unwrap_or_else(|| UNKNOWN_SEAL.to_owned()));
+    let mut ids = read(service).await;
+    let id = current_seal(service).unwrap_or_else(|| UNKNOWN_SEAL.to_owned());
     if !ids.contains(&id) {
         ids.push(id);
     }
@@ -61,7 +62,8 @@ impl ReplacedSeals {
     /// Returns the replaced seals if a snapshot is due. It waits for a rotation that is in progress.
     pub async fn if_snapshot_is_due(service: &TokenService) -> Option<Self> {
         let _turn = service.turn.lock().await;
-        let (current, mut ids) = (current_seal(service)?, read(service).await);
+        let current = current_seal(service)?;
+        let mut ids = read(service).await;
         ids.retain(|id| *id != current);
         (!ids.is_empty()).then_some(Self(ids))
     }

@@ -59,7 +59,8 @@ pub async fn rotate(service: Arc<TokenService>, given: Option<Secret>) -> Result
 
 /// Returns the password to rotate to, after checking that it is acceptable.
 async fn choose_password(service: &TokenService, given: Option<Secret>) -> Result<Secret, TokenError> {
-    let (data, is_supplied) = (service.context.data.clone(), given.is_some());
+    let data = service.context.data.clone();
+    let is_supplied = given.is_some();
     let password = blocking(move || quorate_pki::token::password_for(&data, given.as_ref())).await??;
     if password == service.context.token.password() {
         return Err(TokenError::Unchanged);
@@ -78,7 +79,8 @@ async fn choose_password(service: &TokenService, given: Option<Secret>) -> Resul
 async fn rotate_without_etcd(service: &TokenService, given: Option<Secret>) -> Result<(), TokenError> {
     let _turn = service.turn.lock().await;
     let password = choose_password(service, given).await?;
-    let (data, new) = (service.context.data.clone(), password.clone());
+    let data = service.context.data.clone();
+    let new = password.clone();
     blocking(move || quorate_pki::token::remember(&data).and_then(|()| quorate_pki::token::replace(&data, &new)))
         .await??;
     service.context.token.replace(password);
@@ -91,6 +93,7 @@ async fn rotate_here(service: &TokenService, given: Option<Secret>) -> Result<(S
     let mut opened = service.turn.lock().await;
     let facts = service.facts()?;
     let mut client = service.client().await?;
+
     if load_state(service).await?.pending.is_some() {
         // Resolve the earlier pending rotation before a new one overwrites it.
         match reconcile(service, &facts, &mut client, &mut opened).await {
@@ -98,6 +101,7 @@ async fn rotate_here(service: &TokenService, given: Option<Secret>) -> Result<(S
             Err(error) => return Err(error),
         }
     }
+
     let password = choose_password(service, given).await?;
     let mut trust = RecordVerifier::load(&service.context, facts.cluster_id.clone()).await?;
     let listing = trust.list(&mut client, &mut opened).await?;
@@ -105,16 +109,20 @@ async fn rotate_here(service: &TokenService, given: Option<Secret>) -> Result<(S
     if bootstrap::plan(state.generation, &listing.found, false) == BootstrapAction::OutdatedCas {
         return Err(TokenError::OutdatedCas);
     }
+
     let newest = listing.records.iter().map(|(_, record)| record.generation).max().unwrap_or(0);
     let generation = newest.max(state.generation).max(state.replaced_by.unwrap_or(0)).saturating_add(1);
+
     // Seal the record with the new token.
     trust.token = TokenHolder::new(password.clone())?.current();
     let record = seal_new_record(&service.context, &trust, generation).await?;
     let pending = PendingRotation::new(generation, record.seal.id(), &password);
+
     replaced_seals::record(service).await;
     faults::point("token::begun").map_err(system_error("start the token rotation"))?;
     write_state(service, TokenState { pending: Some(pending.clone()), ..state.clone() }).await?;
     faults::point("token::journalled").map_err(system_error("store the new token in etcd"))?;
+
     match client
         .keep_one_key(BOOTSTRAP_KEY_PREFIX, &record_key(&pending.seal_id), Some(&record.encode()?), listing.revision)
         .await
@@ -129,10 +137,12 @@ async fn rotate_here(service: &TokenService, given: Option<Secret>) -> Result<(S
             return Err(TokenError::Undecided(why));
         }
     }
+
     *opened = None;
     apply_rotation(service, pending).await?;
     publish_seal(service, Some(record.seal));
     tracing::info!(event = "token-rotated", generation, "the token was rotated; the old token is no longer accepted");
+
     let strength = quorate_pki::strength::PasswordStrength::of(&password);
     if strength.is_weak() {
         tracing::warn!(event = "token-weak", bits = strength.bits, "the new token is easy to guess");
@@ -155,12 +165,14 @@ async fn notify_other_servers(
         Vec::new()
     });
     let others: Vec<ListedMember> = members.into_iter().filter(|member| member.id != facts.member_id).collect();
+
     // Each recipient verifies the password against the record in etcd, unless it already has that password.
     let request = AdoptPasswordRequest { password: password.reveal().to_owned(), is_supplied };
     let answers = service
         .cluster
         .post_to_members(others.iter(), endpoints::ADOPT_PASSWORD, &request, TOKEN_REQUEST_TIMEOUT)
         .await;
+
     let notified = |member: ListedMember| NotifiedServer {
         node: service.cluster.context.node_of(&member),
         failure: match &answers {
@@ -169,10 +181,12 @@ async fn notify_other_servers(
         },
         name: if member.name.is_empty() { member.peer_urls.join(",") } else { member.name },
     };
+
     let mut servers: Vec<NotifiedServer> = others.into_iter().map(notified).collect();
     let not_running = || Some(ErrorReport::of(&TokenError::NotRunning));
     servers.extend(stopped.into_iter().map(|node| NotifiedServer { name: node.clone(), node, failure: not_running() }));
     servers.sort_by(|left, right| left.name.cmp(&right.name));
+
     for NotifiedServer { name, failure, .. } in &servers {
         if let Some(why) = failure {
             quorate_base::log_failure!(warn, why.clone(), server = name, "a server does not have the new token yet");
@@ -191,11 +205,13 @@ pub async fn adopt(service: &TokenService, password: Secret) -> Result<(), Token
     if password == service.context.token.password() {
         return Ok(());
     }
+
     let facts = service.facts()?;
     let mut client = service.client().await?;
     let trust = RecordVerifier::load(&service.context, facts.cluster_id.clone()).await?;
     let listing = trust.list(&mut client, &mut opened).await?;
     let state = load_state(service).await?;
+
     let newest = listing.records.iter().map(|(_, record)| record).max_by_key(|record| record.generation);
     let Some(record) = newest.filter(|record| record.generation >= state.generation) else {
         return Err(TokenError::NotPresent);
@@ -203,11 +219,14 @@ pub async fn adopt(service: &TokenService, password: Secret) -> Result<(), Token
     if !password_opens_record(record, &password).await? {
         return Err(TokenError::NotPresent);
     }
+
     let rotation = PendingRotation::new(record.generation, record.seal.id(), &password);
-    let (generation, seal) = (record.generation, record.seal.clone());
+    let generation = record.generation;
+    let seal = record.seal.clone();
     *opened = None;
     apply_rotation(service, rotation).await?;
     publish_seal(service, Some(seal));
+
     tracing::info!(event = "token-learned", generation, "received the new token from the server that rotated it");
     Ok(())
 }

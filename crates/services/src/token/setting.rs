@@ -9,7 +9,11 @@ use quorate_plan::etcd_advisories::SecurityWarning;
 
 /// Returns the warning for a token file that a server with data ignores.
 fn check_file(config: &Config, data: &DataDir) -> Option<SecurityWarning> {
-    let path = config.token_file.as_deref().filter(|_| data.token().exists())?;
+    let path = config.token_file.as_deref()?;
+    if !data.token().exists() {
+        return None;
+    }
+
     let is_wrong = match quorate_config::reread_token_file(path)? {
         Ok(token) => matches!(quorate_pki::token::check(data, &token), Err(PkiError::WrongToken(_))),
         Err(error) => !matches!(error, TokenFileError::Unreadable(_)),

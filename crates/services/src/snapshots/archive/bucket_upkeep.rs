@@ -58,7 +58,8 @@ pub(super) async fn survey(
     retention_ms: Option<u64>,
 ) -> Result<BucketSurvey, AppError> {
     abort_left_uploads(&service, &bucket.0.bucket).await;
-    let (mut catalog, mut prune_failure) = (open_catalog(&service, &bucket, &timeline).await?, None);
+    let mut catalog = open_catalog(&service, &bucket, &timeline).await?;
+    let mut prune_failure = None;
     log_ignored(&catalog.ignored);
     if let Some(retention_ms) = retention_ms
         && !catalog.is_move_unconfirmed()
@@ -82,7 +83,9 @@ pub(super) async fn send_base(
     if let Some((failure, _)) = service.uploads.base_failure().filter(|(_, wait)| !wait.is_zero()) {
         return Err(failure.into());
     }
+
     abort_left_uploads(service, &bucket.0.bucket).await;
+
     let key = bucket.base_key(base);
     let _active = service.uploads.mark_active(&key);
     let notify = |id: &str, state: MultipartState| {
@@ -93,6 +96,7 @@ pub(super) async fn send_base(
             file.left.extend((state != MultipartState::Over).then_some(begun));
         });
     };
+
     let sent = Box::pin(bucket.write_base(local, base, notify)).await;
     if let Err(failure) = &sent {
         let pause = service.uploads.back_off_base(&local.bases_dir(), &base.name, failure.to_report());

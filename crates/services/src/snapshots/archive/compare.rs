@@ -44,6 +44,7 @@ pub(super) async fn compare(
 ) -> Result<TimelineAgreement, AppError> {
     // Read the revision after the listing, because another server may be uploading.
     let current = client.revision().await?;
+
     let data = service.context.data.clone();
     let unchecked = blocking(move || served::load(&data).unchecked_start).await?;
     let is_copied = |one: &SnapshotFacts| {
@@ -51,6 +52,7 @@ pub(super) async fn compare(
         one.timeline.as_ref() == Some(timeline)
             && (is_from_copy(service, one) || unchecked.as_ref().is_some_and(is_lost))
     };
+
     // A snapshot names no timeline if it was taken while the archive was off, or had not started yet.
     let graph = std::sync::LazyLock::new(|| TimelineGraph::new(listed));
     let is_ahead = |one: &SnapshotFacts| {
@@ -60,27 +62,34 @@ pub(super) async fn compare(
             && !one.is_external
             && graph.placement.timeline_of(one) == *timeline
     };
+
     if listed.index.last_revision(timeline) > Some(current)
         || listed.snapshots.iter().any(|one| is_copied(one) || is_ahead(one))
     {
         return Ok(TimelineAgreement::Different);
     }
-    let (config, local) = (service.settings(), service.archive.state.borrow().index.clone());
+
+    let config = service.settings();
+    let local = service.archive.state.borrow().index.clone();
     let oldest = local.segments_of(timeline).map(|segment| segment.name.last).min().unwrap_or(i64::MAX);
     let context = &service.context;
     let is_alone = !context.binary.datastore.is_shared() && context.facts().is_ok_and(|facts| facts.members == 1);
     let mut found = TimelineAgreement::Unknown;
+
     for segment in newest_of_others(&listed.index, &local, timeline) {
-        let (name, revision) = (segment.name.clone(), segment.name.last);
+        let name = segment.name.clone();
+        let revision = segment.name.last;
         let file = bucket.read(segment).await?.unwrap_or_default();
         let Some(theirs) = blocking(move || BackupKeys::load().evidence(&name, &file, revision)).await? else {
             continue;
         };
+
         let mut is_different =
             differs(&theirs, local_evidence(service, &config, &local, timeline, revision).await?).await?;
         if is_different.is_none() && current - revision <= MAX_CATCH_UP_REVISIONS {
             is_different = differs(&theirs, live_digest(client, revision).await?.map(RevisionEvidence::Digest)).await?;
         }
+
         found = found.max(match is_different {
             Some(false) => TimelineAgreement::Same,
             // A single server would still have the segment if it had written it.
@@ -127,7 +136,11 @@ pub(crate) async fn confirm_timeline(
     timeline: &Timeline,
 ) -> Result<bool, AppError> {
     let is_current = || service.archive.timeline().as_ref() == Some(timeline);
-    let Some(last) = listed.index.last_revision(timeline).filter(|_| is_current()) else { return Ok(true) };
+    let Some(last) = listed.index.last_revision(timeline) else { return Ok(true) };
+    if !is_current() {
+        return Ok(true);
+    }
+
     service.context.facts().map_err(|_| NotCompared)?;
     let agreement = Box::pin(compare(service, &mut connect(service).await?, bucket, listed, timeline)).await?;
     if agreement == TimelineAgreement::Different {
@@ -179,7 +192,7 @@ pub(super) async fn live_digest(client: &mut EtcdClient, revision: i64) -> Resul
     let digest = batch.revisions().next().map(|first| RevisionHasher::of(first.changes()));
     // A compaction in the meantime may have removed some of the changes.
     let is_complete = client.history_of(revision).await? == RevisionHistory::Complete;
-    Ok(digest.filter(|_| is_complete))
+    Ok(if is_complete { digest } else { None })
 }
 
 /// Checks whether two records of a revision have different changes. Returns `None` if they cannot be compared.

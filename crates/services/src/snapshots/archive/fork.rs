@@ -61,26 +61,34 @@ async fn find_in_bucket(
     head: &ClusterHead,
     own: Option<&Timeline>,
 ) -> Result<BucketFinding, AppError> {
-    let (s3, first) = (config.s3.clone(), Timeline::first(&head.cluster_id));
+    let s3 = config.s3.clone();
+    let first = Timeline::first(&head.cluster_id);
     let bucket = Bucket::connect(blocking(move || s3.target()).await??, None).await?;
     let bucket = BucketArchive(S3Store::new(bucket, &service.context.data));
+
     let catalog = open_catalog(service, &bucket, own.unwrap_or(&first)).await?;
-    let (facts, graph) = (&catalog.facts, &catalog.graph);
+    let facts = &catalog.facts;
+    let graph = &catalog.graph;
+
     let abandoned: Vec<Timeline> = graph.histories().into_iter().flat_map(|history| history.abandoned).collect();
     let is_later = |one: &&Timeline| one.cluster_id == head.cluster_id && Some(*one) > own && !abandoned.contains(one);
     let later: Vec<&Timeline> = facts.index.timelines().into_iter().rev().filter(is_later).collect();
+
     // A new member is on its cluster's only timeline, and every server of an external etcd is on the last timeline.
     let own = match (own, later.as_slice()) {
         (None, []) => Some(&first),
         (_, [last, ..]) if service.context.external.is_some() || **last == first => Some(*last),
         _ => own,
     };
+
     let expected = own.or(later.first().copied()).unwrap_or(&first);
-    let (unused, followed) =
-        (graph.unused_after(expected), graph.begun_by_others(expected, &service.context.config.node_name));
+    let unused = graph.unused_after(expected);
+    let followed = graph.begun_by_others(expected, &service.context.config.node_name);
     let candidates: Vec<&Timeline> =
         own.into_iter().chain(followed).chain(later.into_iter().filter(|one| Some(*one) > own)).collect();
-    let (contested, mut left) = (service.archive.state.borrow().contested.clone(), None);
+
+    let contested = service.archive.state.borrow().contested.clone();
+    let mut left = None;
     for timeline in candidates {
         let agreement = match &contested {
             Some(contested) if contested == timeline => TimelineAgreement::Different,
@@ -96,6 +104,7 @@ async fn find_in_bucket(
         }
         left = left.or((agreement == TimelineAgreement::Different).then(|| timeline.clone()));
     }
+
     Ok(BucketFinding { choice: TimelineChoice { unused: unused.next(), timeline: unused }, revision: 0, left })
 }
 
@@ -108,7 +117,9 @@ pub(super) async fn choose_timeline(
     head: &ClusterHead,
     index: &ArchiveIndex,
 ) -> Result<TimelineChoice, AppError> {
-    let (archive, data, first) = (&service.archive, service.context.data.clone(), Timeline::first(&head.cluster_id));
+    let archive = &service.archive;
+    let data = service.context.data.clone();
+    let first = Timeline::first(&head.cluster_id);
     let (position, agreed) = {
         let state = archive.state.borrow();
         (state.position.clone(), state.agreed.clone())
@@ -118,7 +129,8 @@ pub(super) async fn choose_timeline(
     let mut known = Vec::from_iter(remembered.current);
     known.extend(index.timelines().into_iter().chain(position.iter().chain(&agreed).map(|one| &one.timeline)).cloned());
     let own = known.into_iter().filter(|one| one.cluster_id == head.cluster_id).max();
-    let (is_first, time_ms) = (position.is_none(), clock::unix_millis(clock::now()));
+    let is_first = position.is_none();
+    let time_ms = clock::unix_millis(clock::now());
     if is_first && config.s3.is_on {
         view.recent().await;
     }
@@ -136,7 +148,8 @@ pub(super) async fn choose_timeline(
         let compared = timeout(limit, Box::pin(find_in_bucket(service, config, client, head, own.as_ref()))).await;
         found = compared.ok().and_then(Result::ok);
     }
-    let (is_compared, is_done) = (found.is_some(), found.is_some() && config.uploads_archive());
+    let is_compared = found.is_some();
+    let is_done = found.is_some() && config.uploads_archive();
     let unchecked = remembered.unchecked_start.filter(|one| Some(&one.point.timeline) == own.as_ref());
     let choice = if let Some(BucketFinding { choice, revision, left }) = found {
         if let Some(left) = left {
@@ -159,7 +172,8 @@ pub(super) async fn choose_timeline(
     };
     if config.s3.is_on && is_compared == unchecked.is_some() && (is_compared || is_first) {
         let point = ArchivePoint { timeline: choice.timeline.clone(), revision: start.revision };
-        let (data, start) = (service.context.data.clone(), (!is_compared).then_some(UncheckedStart { point, time_ms }));
+        let data = service.context.data.clone();
+        let start = (!is_compared).then_some(UncheckedStart { point, time_ms });
         blocking(move || served::update(&data, |served| served.unchecked_start = start)).await??;
     }
     // Without a position, the uploader does not send anything of a timeline that has just been left.
@@ -175,6 +189,7 @@ pub(super) async fn compare_with_bucket(
     config: &SnapshotConfig,
 ) -> Result<(), AppError> {
     let mut client = connect(service).await?;
-    let (head, index) = (client.head().await?, service.archive.state.borrow().index.clone());
+    let head = client.head().await?;
+    let index = service.archive.state.borrow().index.clone();
     choose_timeline(service, view, config, &mut client, &head, &index).await.map(drop)
 }

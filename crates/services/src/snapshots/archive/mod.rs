@@ -42,7 +42,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
 /// trial.
 pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided: impl Future<Output = ()>) {
     decided.await;
-    let (running, mut exiting) = (service.archive.running.lock().await, service.archive.exiting.subscribe());
+    let running = service.archive.running.lock().await;
+    let mut exiting = service.archive.exiting.subscribe();
     let (recorded, is_recorded) = tokio::sync::oneshot::channel();
     let record = async {
         let ended = Box::pin(record::run(&service, &view)).await;
@@ -54,7 +55,8 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
         service.archive.closing.send_replace(true);
         unsent
     };
-    let (upkeep, upload) = (Box::pin(upkeep::run(&service)), Box::pin(upload::run(&service, &view, is_recorded)));
+    let upkeep = Box::pin(upkeep::run(&service));
+    let upload = Box::pin(upload::run(&service, &view, is_recorded));
     let (ended, users, (), mut uploader) = tokio::join!(record, users, upkeep, upload);
     let polled = service.context.facts().ok().map(|facts| facts.revision);
     drop(running);

@@ -36,8 +36,10 @@ pub async fn flush(service: &SnapshotService) -> ArchiveFreshness {
         connect(service).await.ok()?.head().await.ok()
     };
     let head = head.await;
+
     let mut state = archive.state.subscribe();
     archive.wanted.send_replace(head.as_ref().map_or(0, |head| head.revision));
+
     let is_stored = |state: &ArchiveState| match (&head, &state.position) {
         (Some(head), Some(position)) => {
             state.is_recording && position.timeline.cluster_id == head.cluster_id && position.revision >= head.revision
@@ -48,6 +50,7 @@ pub async fn flush(service: &SnapshotService) -> ArchiveFreshness {
     let is_on = service.settings().archive.is_on;
     let is_settled = |state: &ArchiveState| !is_on || is_stored(state) || state.local.failure.is_some();
     let _ = tokio::time::timeout(FLUSH_TIMEOUT, state.wait_for(is_settled)).await;
+
     match head {
         None => ArchiveFreshness::Unknown,
         Some(_) if is_stored(&state.borrow()) => ArchiveFreshness::Current,

@@ -56,10 +56,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Records changes whenever the archive is on and etcd is serving, until the server stops. Returns the end of
 /// the recording if it has lasted until then.
 pub(super) async fn run(service: &Arc<SnapshotService>, view: &ViewService) -> Option<EndedRecording> {
-    let (context, archive) = (&service.context, &service.archive);
-    let (mut settings, mut health) = (service.watch_settings(), context.health.clone());
+    let context = &service.context;
+    let archive = &service.archive;
+    let mut settings = service.watch_settings();
+    let mut health = context.health.clone();
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
-    let (mut pause, mut logged) = (backoff.next_delay(), ReportDeduplicator::default());
+    let mut pause = backoff.next_delay();
+    let mut logged = ReportDeduplicator::default();
+
     loop {
         let is_serving = health.borrow_and_update().facts().is_ok() && is_running(service, &context.child.borrow());
         let config = settings.get_and_update();
@@ -74,6 +78,7 @@ pub(super) async fn run(service: &Arc<SnapshotService>, view: &ViewService) -> O
                 Ok(recorder) => Box::pin(recorder.run(&config)).await,
                 Err(failure) => Err(failure),
             };
+
             let ended = match ended {
                 Ok(ended) if *archive.closing.borrow() => {
                     archive.update(|state| state.is_recording = false);
@@ -81,14 +86,16 @@ pub(super) async fn run(service: &Arc<SnapshotService>, view: &ViewService) -> O
                 }
                 ended => ended,
             };
+
             let has_advanced = archive.state.borrow().position != before;
             if has_advanced || ended.is_ok() {
                 backoff.reset();
             }
             pause = backoff.next_delay();
+
+            let failure = ended.err().map(|failure| failure.to_report());
             // The health monitor already reports an etcd that is down.
-            let failure =
-                ended.err().map(|failure| failure.to_report()).filter(|_| is_running(service, &context.child.borrow()));
+            let failure = if is_running(service, &context.child.borrow()) { failure } else { None };
             match &failure {
                 // After a restore on another server, a shared database's engine restarts without a new process.
                 Some(report)
@@ -101,14 +108,19 @@ pub(super) async fn run(service: &Arc<SnapshotService>, view: &ViewService) -> O
                 Some(_) => {}
                 None => logged.clear(),
             }
-            archive.update(|state| (state.is_recording, state.local.failure) = (false, failure));
+            archive.update(|state| {
+                state.is_recording = false;
+                state.local.failure = failure;
+            });
         }
-        let current = context.facts().ok().map(|facts| facts.revision).filter(|_| config.archive.is_on);
+
+        let current = if config.archive.is_on { context.facts().ok().map(|facts| facts.revision) } else { None };
         archive.note(|state| {
             let is_behind = current > state.position.as_ref().map(|position| position.revision);
-            let since_ms = state.local.behind_since_ms.filter(|_| config.archive.is_on);
+            let since_ms = if config.archive.is_on { state.local.behind_since_ms } else { None };
             state.local.behind_since_ms = since_ms.or(is_behind.then(|| clock::unix_millis(clock::now())));
         });
+
         tokio::select! {
             biased;
             () = archive.wait_until_closing() => return None,
@@ -160,7 +172,8 @@ impl<'a> Recorder<'a> {
         let mut client = connect(service).await?;
         let began = read_clocks();
         let head = client.head().await?;
-        let (here, identity) = (local.clone(), archive_owner(service).in_cluster(&head.cluster_id));
+        let here = local.clone();
+        let identity = archive_owner(service).in_cluster(&head.cluster_id);
         let listing = blocking(move || {
             save::prepare_own_dir(&here.0)?;
             here.sweep()?;
@@ -168,7 +181,8 @@ impl<'a> Recorder<'a> {
         });
         let listing = listing.await??;
         log_ignored(&listing.doubts);
-        let (index, is_enforced) = (listing.index, listing.is_enforced);
+        let index = listing.index;
+        let is_enforced = listing.is_enforced;
         let previous = service.archive.state.borrow().dir.clone();
         if previous != local.0 && !previous.as_os_str().is_empty() {
             let path = LocalArchive(previous).root();
@@ -176,10 +190,13 @@ impl<'a> Recorder<'a> {
         }
         // Publish the index first, so that old files are pruned even if the disk is too full to continue.
         service.archive.update(|state| {
-            (state.dir, state.index, state.is_enforced) = (local.0.clone(), index.clone(), is_enforced);
+            state.dir.clone_from(&local.0);
+            state.index.clone_from(&index);
+            state.is_enforced = is_enforced;
             state.note_backlog(&head);
         });
-        let (dir, reserved) = (local.0.clone(), reserved_bytes(service));
+        let dir = local.0.clone();
+        let reserved = reserved_bytes(service);
         blocking(move || check_space(&dir, reserved)).await??;
 
         let OpenedWatch { stream, after, digest } =
@@ -190,9 +207,14 @@ impl<'a> Recorder<'a> {
         tracing::info!(event = "archive-started", %timeline, revision, "archiving changes");
         service.archive.update(|state| {
             let is_current = revision >= head.revision;
-            state.local.behind_since_ms = state.local.behind_since_ms.filter(|_| !is_current);
-            state.local.failure = state.local.failure.take().filter(|_| !is_current);
-            (state.position, state.is_recording, state.has_quorum) = (Some(after), true, true);
+            if is_current {
+                state.local.behind_since_ms = None;
+                state.local.failure = None;
+            }
+
+            state.position = Some(after);
+            state.is_recording = true;
+            state.has_quorum = true;
             state.received = revision;
         });
         Ok(Self {
@@ -270,7 +292,8 @@ impl<'a> Recorder<'a> {
         let is_catching_up = stored.name.last < self.backlog_end;
         self.service.archive.update(|state| {
             state.position = Some(ArchivePoint { timeline: stored.name.timeline.clone(), revision: stored.name.last });
-            state.local.behind_since_ms = state.local.behind_since_ms.filter(|_| is_catching_up).or(waiting_ms);
+            let since_ms = if is_catching_up { state.local.behind_since_ms } else { None };
+            state.local.behind_since_ms = since_ms.or(waiting_ms);
             state.local.failure = None;
             state.index.segments.push(stored);
         });
@@ -294,8 +317,11 @@ impl<'a> Recorder<'a> {
     /// Follows the watch. The outer error means that a segment could not be written, so that nothing after it may be
     /// stored. The inner error is the reason why the watch has ended.
     async fn follow(&mut self, config: &SnapshotConfig) -> Result<Result<(), AppError>, AppError> {
-        let (service, context) = (self.service, &self.service.context);
-        let (mut settings, mut child) = (service.watch_settings(), context.child.clone());
+        let service = self.service;
+        let context = &self.service.context;
+        let mut settings = service.watch_settings();
+        let mut child = context.child.clone();
+
         // The encryption settings decide which files count, so the directory has to be listed again.
         let is_changed = |now: &SnapshotConfig| {
             (&now.archive, &now.dir, &now.encryption) != (&config.archive, &config.dir, &config.encryption)
@@ -309,17 +335,22 @@ impl<'a> Recorder<'a> {
                 () = service.archive.wait_until_closing() => {}
             }
         });
+
         let mut wanted = service.archive.wanted.subscribe();
         wanted.mark_changed();
-        let (mut flush_at, mut expected) = (None, 0);
+        let mut flush_at = None;
+        let mut expected = 0;
         let mut stall_check = tokio::time::interval(STALL_CHECK_INTERVAL);
         stall_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut due, mut last_checked) = (std::pin::pin!(sleep_until(self.opened)), 0);
+        let mut due = std::pin::pin!(sleep_until(self.opened));
+        let mut last_checked = 0;
+
         loop {
             let deadline = self.opened + config.archive.interval;
             if due.deadline() != deadline {
                 due.as_mut().reset(deadline);
             }
+
             while self.waiting.iter().map(SegmentBuilder::size).sum::<usize>() >= MAX_WAITING_BYTES {
                 let is_catching_up = self.waiting.front().is_some_and(|next| next.name().first <= self.backlog_end);
                 let limit = if is_catching_up { CATCH_UP_OVERLOAD_TIMEOUT } else { OVERLOAD_TIMEOUT };
@@ -328,9 +359,11 @@ impl<'a> Recorder<'a> {
                 };
                 self.publish(written)?;
             }
+
             if self.writing.is_empty() && flush_at.take_if(|revision| self.received() >= *revision).is_some() {
                 self.end_segment();
             }
+
             tokio::select! {
                 batch = self.stream.next() => {
                     let added = match batch {
@@ -350,7 +383,8 @@ impl<'a> Recorder<'a> {
                     if self.received() < expected && self.received() == last_checked {
                         return Ok(Err(WatchError::Stalled.into()));
                     }
-                    (expected, last_checked) = (context.facts().map_or(0, |facts| facts.revision), self.received());
+                    expected = context.facts().map_or(0, |facts| facts.revision);
+                    last_checked = self.received();
                 }
                 () = &mut interrupted => {
                     let _ = timeout(DRAIN_TIMEOUT, self.drain()).await;
@@ -364,7 +398,9 @@ impl<'a> Recorder<'a> {
     async fn drain(&mut self) -> Option<()> {
         let is_serving =
             self.service.context.facts().is_ok() && is_running(self.service, &self.service.context.child.borrow());
-        is_serving.then_some(())?;
+        if !is_serving {
+            return None;
+        }
         let current = self.client.revision().await.ok()?;
         while self.received() < current {
             let batch = self.stream.next().await.ok()??;

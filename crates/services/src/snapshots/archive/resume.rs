@@ -37,12 +37,14 @@ pub(super) async fn open_watch(
 ) -> Result<OpenedWatch, AppError> {
     let TimelineChoice { mut timeline, unused } =
         Box::pin(choose_timeline(service, view, config, client, head, index)).await?;
+
     // Another server that shares the directory may have written more since `head` was read.
     let current = client.revision().await?;
     // If the previous watch has stored nothing, continue from its start, because a base may be being saved from there.
     let previous = service.archive.state.borrow().position.as_ref().map(|position| position.revision);
     let stored = index.segments_of(&timeline).map(|segment| segment.name.last).max();
     let archived = stored.or(index.last_revision(&timeline)).or(previous.filter(|revision| *revision <= current));
+
     let mut decision = (index.last_revision(&timeline) > Some(current)).then_some(ResumeDecision::Fork);
     if let (None, Some(revision)) = (decision, archived) {
         let stored = local_evidence(service, config, index, &timeline, revision).await?;
@@ -56,6 +58,7 @@ pub(super) async fn open_watch(
                 None => live = None,
             }
         }
+
         if matches!(next, ResumeDecision::Compare | ResumeDecision::Continue) {
             // If the last segment cannot be decrypted, etcd's matching digest links the next segment to it.
             let digest = if let Some(RevisionEvidence::Digest(digest)) = stored { Some(digest) } else { live };
@@ -64,6 +67,7 @@ pub(super) async fn open_watch(
         }
         decision = Some(next);
     }
+
     match decision {
         Some(ResumeDecision::Fork) => {
             let left = std::mem::replace(&mut timeline, unused);
@@ -78,6 +82,7 @@ pub(super) async fn open_watch(
         ),
         None => {}
     }
+
     // Record the current revision too, so that the next start has something to compare even if nothing else changes.
     let is_readable = current > 1 && client.history_of(current).await? == RevisionHistory::Complete;
     let revision = current - i64::from(is_readable);

@@ -55,20 +55,26 @@ async fn search_stores(
     request: &ArchiveSearchRequest,
 ) -> Result<ArchiveSearchResponse, AppError> {
     let freshness = moments::flush(service).await;
-    let position = service.archive.state.borrow().position.clone().filter(|_| freshness == ArchiveFreshness::Current);
+    let is_flushed = freshness == ArchiveFreshness::Current;
+    let position = if is_flushed { service.archive.state.borrow().position.clone() } else { None };
+
     let locator = manage::stores(service, BTreeMap::new())?.locator(false, |_| {});
     let mut reader = ArchiveReader::open(&locator).await?;
+
     let mut response = ArchiveSearchResponse::default();
     if let Ok(history) = reader.select(None, "the archive") {
         let index = reader.catalog.restorable_outline(|timeline| history.contains(timeline)).await?;
         response.windows = index.windows();
         response.is_current = position.is_some_and(|position| contains(&response.windows, &position));
         response.hours = count_by_hour(&index);
+
         let read = async {
             if let Some(text) = &request.moment {
                 look_up(&mut reader, &index, text, freshness, &mut response).await?;
             }
-            if let Some(query) = request.changes.as_ref().filter(|_| response.moment_failure.is_none()) {
+            if let Some(query) = &request.changes
+                && response.moment_failure.is_none()
+            {
                 list_changes(&mut reader, query, &mut response).await?;
             }
             if let Some(prefix) = request.last_deletion.as_deref().map(unescape_key)
@@ -76,19 +82,22 @@ async fn search_stores(
                     reader.last_deletion(&ChangeFilter { prefix, ..ChangeFilter::default() }).await
                 && let Some(deletion) = found.selected
             {
-                let (revision, time_ms) = (deletion.first_revision - 1, Some(deletion.first_ms));
+                let revision = deletion.first_revision - 1;
+                let time_ms = Some(deletion.first_ms);
                 response.before_deletion = Some(RestorableMoment { timeline, revision, time_ms });
                 response.deleted_keys = deletion.keys;
                 response.is_deletion_spread = deletion.first_revision != deletion.last_revision;
             }
             Ok::<_, AppError>(())
         };
+
         match read.await {
             // The windows and the hours are still worth showing, because they need no key.
             Err(failure) if is_key_missing(&failure) => response.moment_failure = Some(failure.to_report()),
             read => read?,
         }
     }
+
     response.notes.extend(reader.notes());
     Ok(response)
 }
@@ -115,7 +124,9 @@ fn count_by_hour(index: &ArchiveIndex) -> Vec<HourlyRevisions> {
             let name = &segment.name;
             let count = name.last.abs_diff(counted.max(name.first - 1));
             counted = name.last;
-            let [first_hour, last_hour] = [name.first_ms, name.last_ms].map(|ms| ms - ms % HOUR_MS);
+
+            let first_hour = name.first_ms - name.first_ms % HOUR_MS;
+            let last_hour = name.last_ms - name.last_ms % HOUR_MS;
             let earlier = if first_hour == last_hour || count < 2 {
                 0
             } else {
@@ -146,6 +157,7 @@ async fn look_up(
             return Ok(());
         }
     };
+
     match reader.resolve(&moment, &escape_control(text.trim()), freshness).await {
         Ok(point) => {
             let time_ms = recorded_at(reader, &point).await?;
@@ -211,7 +223,8 @@ fn alternatives(index: &ArchiveIndex, position: ArchivePosition) -> Vec<Restorab
 /// Converts `query` to filters whose results follow each other, newest first. Continuing a list takes two filters,
 /// because revisions can share a time, and an older change on another timeline can have a higher revision.
 fn filters(query: &ChangeQuery, moment: Option<&RestorableMoment>) -> Vec<ChangeFilter> {
-    let (from_ms, to_ms) = (query.from_ms.unwrap_or(0), query.to_ms.unwrap_or(u64::MAX));
+    let from_ms = query.from_ms.unwrap_or(0);
+    let to_ms = query.to_ms.unwrap_or(u64::MAX);
     let last = moment.map_or(*ChangeFilter::default().revisions.end(), |moment| moment.revision);
     let filter = |times, last: i64| ChangeFilter {
         prefix: unescape_key(&query.prefix),

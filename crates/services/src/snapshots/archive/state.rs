@@ -44,7 +44,8 @@ pub(super) struct StoreState {
 
 impl StoreState {
     pub(super) fn describe(&mut self, index: &ArchiveIndex) {
-        (self.windows, self.bytes) = (index.windows(), index.size());
+        self.windows = index.windows();
+        self.bytes = index.size();
         self.segment_bytes = index.segments.iter().map(|segment| segment.size).sum();
         let last = |timeline: &Timeline| Some((timeline.clone(), index.last_revision(timeline)?));
         self.last_revisions = index.timelines().into_iter().filter_map(last).collect();
@@ -140,7 +141,7 @@ impl ArchiveState {
 
     /// Returns the timeline that the status describes. If recording cannot start, it is the last timeline written.
     fn shown_timeline(&self) -> Option<&Timeline> {
-        let stuck = self.backlog.as_ref().filter(|_| self.local.failure.is_some()).map(|backlog| &backlog.end);
+        let stuck = if self.local.failure.is_some() { self.backlog.as_ref().map(|backlog| &backlog.end) } else { None };
         self.position.as_ref().or(stuck).map(|point| &point.timeline)
     }
 
@@ -165,20 +166,25 @@ impl ArchiveState {
         let windows = || store.windows.iter().filter(|window| Some(&window.timeline) == timeline);
         let newest = windows().max_by_key(|window| window.last_revision);
         let revision = newest.map_or(0, |window| window.last_revision);
+
         let stored = timeline.and_then(|timeline| store.last_revisions.get(timeline)).copied();
         let is_base_missing = stored.max(reached) > Some(revision);
+
         let lag_seconds = self.lag_seconds(store, behind_since_ms);
         let is_current = self.is_recording
             && self.has_quorum
             && lag_seconds == 0
             && !is_base_missing
             && self.position.as_ref().is_some_and(|position| position.revision <= revision);
-        let age_seconds =
-            newest.filter(|_| !is_current).map(|window| seconds_since(window.to_ms).max(lag_seconds).max(1));
+        let age_seconds = match newest {
+            Some(window) if !is_current => seconds_since(window.to_ms).max(lag_seconds).max(1),
+            _ => 0,
+        };
+
         ArchiveStoreStatus {
             revision,
             lag_seconds,
-            age_seconds: age_seconds.unwrap_or(0),
+            age_seconds,
             bytes: store.bytes,
             gaps: (windows().count() + usize::from(is_base_missing)).saturating_sub(1),
             is_base_missing,
@@ -250,7 +256,7 @@ impl ArchiveService {
     #[must_use]
     pub fn timeline(&self) -> Option<Timeline> {
         let state = self.state.borrow();
-        state.position.as_ref().filter(|_| state.is_recording).map(|position| position.timeline.clone())
+        if state.is_recording { state.position.as_ref().map(|position| position.timeline.clone()) } else { None }
     }
 
     /// Remembers a snapshot of this server, so that it is not mistaken for the snapshot of a clone.
@@ -285,7 +291,8 @@ impl ArchiveService {
     /// Returns a time before which the first write after `point` was not made, in Unix milliseconds. It is `None`
     /// unless the recorder was watching etcd at that time.
     pub(crate) fn first_write_after(&self, point: &ArchivePoint) -> Option<u64> {
-        let (state, next) = (self.state.borrow(), point.revision + 1);
+        let state = self.state.borrow();
+        let next = point.revision + 1;
         let position = state.position.as_ref().filter(|position| position.timeline == point.timeline)?;
         if state.backlog.as_ref().is_some_and(|backlog| backlog.end.revision >= next) {
             return None;
@@ -350,20 +357,23 @@ impl ArchiveService {
             let noticed = noticed_ms.map(seconds_since).filter(|noticed| config.archive.is_on && *noticed > limit)?;
             Some(ArchiveDelay { seconds: seconds.max(noticed), failure: failure.cloned() })
         };
-        let (local, bucket_lag) = (state.local_status(), state.bucket_status().lag_seconds);
-        let baseless_since_ms = state.baseless_since_ms.filter(|_| local.is_base_missing);
+
+        let local = state.local_status();
+        let bucket_lag = state.bucket_status().lag_seconds;
+        let baseless_since_ms = if local.is_base_missing { state.baseless_since_ms } else { None };
         let users = |upload: &FailingUpload| delay(Some(upload.since_ms), bucket_lag, Some(&upload.failure));
         let bucket = delay(state.bucket.behind_since_ms, bucket_lag, state.bucket.failure.as_ref())
             .or_else(|| state.users_upload.as_ref().and_then(users));
+
         ArchiveFacts {
             local: delay(state.local.behind_since_ms, local.lag_seconds, state.local.failure.as_ref()),
             base: delay(baseless_since_ms, local.age_seconds, state.base_failure.as_ref()),
-            bucket: bucket.filter(|_| config.uploads_archive()),
-            low_disk: state.low_disk.filter(|_| config.archive.is_on).map(|disk| (state.dir.clone(), disk)),
+            bucket: if config.uploads_archive() { bucket } else { None },
+            low_disk: if config.archive.is_on { state.low_disk.map(|disk| (state.dir.clone(), disk)) } else { None },
             bucket_bytes: if config.uploads_archive() { state.bucket.segment_bytes } else { 0 },
             max_bytes: config.archive.max_size,
             local_prune_failure: state.local.prune_failure.clone(),
-            bucket_prune_failure: state.bucket.prune_failure.clone().filter(|_| config.uploads_archive()),
+            bucket_prune_failure: if config.uploads_archive() { state.bucket.prune_failure.clone() } else { None },
         }
     }
 }

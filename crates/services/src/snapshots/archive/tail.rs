@@ -37,7 +37,8 @@ fn owns_data(service: &SnapshotService) -> bool {
 
 /// Returns the last revision that this server has had. `polled` is from the last health check. etcd must have exited.
 pub(super) async fn last_revision(service: &SnapshotService, polled: Option<i64>) -> Option<i64> {
-    let (data, is_own) = (service.context.data.clone(), owns_data(service));
+    let data = service.context.data.clone();
+    let is_own = owns_data(service);
     let stored = blocking(move || is_own.then(|| datastore::last_revision(&data)).flatten()).await.ok().flatten();
     let recorded = service.archive.state.borrow().position.as_ref().map(|position| position.revision);
     stored.max(polled).max(recorded)

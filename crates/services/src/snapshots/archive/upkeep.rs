@@ -72,10 +72,13 @@ struct Upkeep {
 
 /// Checks the archive after each change to it, until the server stops.
 pub(super) async fn run(service: &Arc<SnapshotService>) {
-    let (mut upkeep, mut changes) = (Upkeep::default(), service.archive.state.subscribe());
-    let (mut timelines, mut settings) = (service.timelines.subscribe(), service.watch_settings());
+    let mut upkeep = Upkeep::default();
+    let mut changes = service.archive.state.subscribe();
+    let mut timelines = service.timelines.subscribe();
+    let mut settings = service.watch_settings();
     let mut expired: Option<Instant> = None;
     let mut expiry_failure: Option<ErrorReport> = None;
+
     loop {
         let config = service.settings();
         let is_listed = changes.borrow_and_update().dir == config.place(&service.context.data);
@@ -88,19 +91,25 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
                 Ok(()) => upkeep.logged.clear(),
             }
         }
+
         let interval = if expiry_failure.is_some() { IDLE_INTERVAL } else { EXPIRY_INTERVAL };
         let interval = faults::tunable("QUORATE_TEST_ARCHIVE_PRUNE_MS", interval);
         let has_unindexed = !config.archive.is_on || service.archive.state.borrow().is_enforced;
         if has_unindexed && expired.is_none_or(|at| at.elapsed() >= interval) {
             expired = Some(Instant::now());
             let failure = expire(service, &config).await.err().map(|failure| failure.to_report());
-            if let Some(report) = failure.as_ref().filter(|_| failure != expiry_failure) {
+            if let Some(report) = &failure
+                && failure != expiry_failure
+            {
                 log_failure!(warn, report.clone(), "cannot prune the archive");
             }
             expiry_failure = failure;
         }
-        let failure = upkeep.prune_failure.as_ref().filter(|_| config.archive.is_on);
-        let failure = failure.or(expiry_failure.as_ref().filter(|_| has_unindexed)).cloned();
+
+        let of_pruning = if config.archive.is_on { upkeep.prune_failure.as_ref() } else { None };
+        let of_expiry = if has_unindexed { expiry_failure.as_ref() } else { None };
+        let failure = of_pruning.or(of_expiry).cloned();
+
         let is_pending = {
             let state = service.archive.state.borrow();
             state.baseless_since_ms.is_some()
@@ -109,11 +118,14 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
                 || upkeep.prune_failure.is_some()
         };
         service.archive.note(|state| state.local.prune_failure = failure);
+
         tokio::select! {
             biased;
             () = service.context.wait_for_shutdown() => return,
             _ = changes.changed() => {}
-            Ok(()) = settings.changed() => upkeep.next_base = upkeep.next_base.filter(|_| upkeep.failures == 0),
+            Ok(()) = settings.changed() => if upkeep.failures > 0 {
+                upkeep.next_base = None;
+            },
             _ = timelines.changed() => expired = None,
             () = sleep(if is_pending { PENDING_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
@@ -132,7 +144,8 @@ async fn expire(service: &SnapshotService, config: &SnapshotConfig) -> Result<()
         return Ok(());
     };
     let limits = ArchiveLimits { retention_ms: config.archive.retention_ms(), max_bytes: u64::MAX };
-    let (mut listing, now_ms) = (listing.of_cluster(&archive_owner(service)), clock::unix_millis(clock::now()));
+    let mut listing = listing.of_cluster(&archive_owner(service));
+    let now_ms = clock::unix_millis(clock::now());
     local.remove(trust::expired(listing.ignored, &listing.index, now_ms.saturating_sub(limits.retention_ms))).await?;
     listing.index.retain_timelines(|timeline| service.timelines.borrow().prunable.contains(timeline));
     if config.archive.is_on { Ok(()) } else { local.remove(prune(&listing.index, None, now_ms, limits).pruned).await }
@@ -140,7 +153,8 @@ async fn expire(service: &SnapshotService, config: &SnapshotConfig) -> Result<()
 
 /// Reads the list of snapshots again, because they are also saved, pruned and deleted without the archive.
 pub(super) async fn refresh_bases(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
-    let (here, identity) = (local.clone(), archive_owner(service));
+    let here = local.clone();
+    let identity = archive_owner(service);
     let known = {
         let state = service.archive.state.borrow();
         KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone() }
@@ -155,7 +169,8 @@ pub(super) async fn refresh_bases(service: &SnapshotService, local: &LocalArchiv
 
 /// Drops the segments from the index that someone has deleted, so that the gap is reported and gets a new base.
 async fn forget_deleted_segments(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
-    let (here, mut known) = (local.clone(), service.archive.state.borrow().index.segments.clone());
+    let here = local.clone();
+    let mut known = service.archive.state.borrow().index.segments.clone();
     let deleted = blocking(move || {
         share::check(&here.0)?;
         known.retain(|segment| here.segment_path(&segment.name).try_exists().is_ok_and(|exists| !exists));
@@ -170,7 +185,8 @@ async fn forget_deleted_segments(service: &SnapshotService, local: &LocalArchive
 
 impl Upkeep {
     async fn round(&mut self, service: &Arc<SnapshotService>, config: &SnapshotConfig) -> Result<(), AppError> {
-        let (archive, local) = (&service.archive, LocalArchive(config.place(&service.context.data)));
+        let archive = &service.archive;
+        let local = LocalArchive(config.place(&service.context.data));
         if self.scanned.is_none_or(|at| at.elapsed() >= faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", IDLE_INTERVAL))
         {
             self.scanned = Some(Instant::now());
@@ -232,18 +248,24 @@ impl Upkeep {
         limits: ArchiveLimits,
         disk: ArchiveDisk,
     ) -> Result<(), AppError> {
-        let (archive, now_ms) = (&service.archive, clock::unix_millis(clock::now()));
+        let archive = &service.archive;
+        let now_ms = clock::unix_millis(clock::now());
         let is_encrypted = service.settings().encryption.is_on();
         let (timeline, reason) = {
             let state = archive.state.borrow();
-            let Some(position) = state.position.as_ref().filter(|_| state.is_recording) else { return Ok(()) };
+            if !state.is_recording {
+                return Ok(());
+            }
+            let Some(position) = state.position.as_ref() else { return Ok(()) };
             (
                 position.timeline.clone(),
                 base_needed(&state.index, &position.timeline, position.revision, now_ms, limits, is_encrypted),
             )
         };
+
         let is_missing = reason == Some(BaseReason::Missing);
         archive.note(|state| state.baseless_since_ms = is_missing.then(|| state.baseless_since_ms.unwrap_or(now_ms)));
+
         let place = BaseTarget { local: local.clone(), timeline, is_encrypted };
         let is_overdue = is_missing && self.was_paused && disk.shortfall().is_none();
         let is_early =
@@ -251,24 +273,33 @@ impl Upkeep {
         if is_early && self.failures > 0 {
             return Ok(());
         }
+
         let has_rested = self.next_urgent_base.is_none_or(|next| Instant::now() >= next);
         // The size limit deletes the changes after the newest base, without which no later change can be restored.
         let is_outrun =
             reason == Some(BaseReason::ManyChanges) || (is_missing && archive.state.borrow().is_limited_by_size);
         let is_early = is_early && !(is_outrun && has_rested);
+
         let users = archive.state.borrow().unsaved_users;
         // The members of an external etcd can disagree about the version, so one base for each version has to suffice.
         let has_new_users =
             users.is_some() && users != self.saved_users && (is_newly_enabled(users, self.saved_users) || has_rested);
         let for_users = has_new_users.then_some(BaseReason::UsersChanged);
-        let Some(reason) = reason.filter(|_| !is_early).or(for_users) else { return Ok(()) };
+        let due = if is_early { None } else { reason };
+        let Some(reason) = due.or(for_users) else { return Ok(()) };
+
         // Waiting for a base that is being saved is not a problem, however long a large database takes.
         let since_ms = archive.state.borrow().baseless_since_ms;
-        archive.note(|state| state.baseless_since_ms = since_ms.filter(|_| state.base_failure.is_some()));
+        archive.note(|state| state.baseless_since_ms = if state.base_failure.is_some() { since_ms } else { None });
+
         let begun = Instant::now();
         let saved = save_base(service, local, service.context.wait_for_shutdown()).await;
         let failure = saved.as_ref().err().map(AppError::to_report);
-        archive.note(|state| (state.baseless_since_ms, state.base_failure) = (since_ms, failure));
+        archive.note(|state| {
+            state.baseless_since_ms = since_ms;
+            state.base_failure = failure;
+        });
+
         let pause = match &saved {
             Ok(None) => return Ok(()),
             Ok(Some(_)) => MIN_BASE_INTERVAL,
@@ -279,6 +310,7 @@ impl Upkeep {
         self.next_base = Some((place, Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause)));
         let pause = pause_after_base(begun.elapsed()).min(MIN_BASE_INTERVAL);
         self.next_urgent_base = Some(Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause));
+
         let revision = saved?;
         self.saved_users = users;
         refresh_bases(service, local).await?;
@@ -294,7 +326,8 @@ pub(super) async fn save_base(
     local: &LocalArchive,
     cancelled: impl Future<Output = ()>,
 ) -> Result<Option<i64>, AppError> {
-    let (here, reserved) = (local.clone(), reserved_bytes(service));
+    let here = local.clone();
+    let reserved = reserved_bytes(service);
     // The reserve includes room for a copy of the database. Compression usually makes the base much smaller than that.
     blocking(move || {
         check_space(&here.0, reserved)?;
@@ -314,7 +347,8 @@ fn prunable_files(service: &SnapshotService) -> Option<(ArchiveIndex, Timeline)>
     let state = service.archive.state.borrow();
     let newest = || state.index.timelines().into_iter().max_by_key(|timeline| state.index.last_written_ms(timeline));
     let current = state.position.as_ref().map(|position| &position.timeline).or_else(newest)?.clone();
-    let (mut index, prunable) = (state.index.clone(), service.timelines.borrow().prunable.clone());
+    let mut index = state.index.clone();
+    let prunable = service.timelines.borrow().prunable.clone();
     index.retain_timelines(|timeline| *timeline == current || prunable.contains(timeline));
     Some((index, current))
 }
@@ -328,7 +362,8 @@ fn forget(index: &mut ArchiveIndex, pruned: &ArchiveIndex) {
 /// Logs each period that retention would have kept, but that `limit` removes.
 fn log_given_up(retained: &ArchiveIndex, kept: &ArchiveIndex, limit: &str) {
     for ArchiveWindow { timeline, first_revision, last_revision, from_ms, to_ms } in periods_given_up(retained, kept) {
-        let [from, to] = [from_ms, to_ms].map(|ms| clock::rfc3339(UNIX_EPOCH + Duration::from_millis(ms)));
+        let from = clock::rfc3339(UNIX_EPOCH + Duration::from_millis(from_ms));
+        let to = clock::rfc3339(UNIX_EPOCH + Duration::from_millis(to_ms));
         tracing::warn!(
             event = "archive-shortened",
             limit,

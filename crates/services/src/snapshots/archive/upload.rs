@@ -98,20 +98,26 @@ pub(super) async fn upload_everything(
 
 async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uploader: &mut Option<Uploader>) {
     let archive = &service.archive;
-    let (mut changes, mut settings) = (archive.state.subscribe(), service.watch_settings());
+    let mut changes = archive.state.subscribe();
+    let mut settings = service.watch_settings();
     let mut views = view.subscribe();
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, list_interval() / 2);
     let mut logged = ReportDeduplicator::default();
+
     loop {
         if settings.has_changed() {
             service.uploads.retry_base_now();
         }
+
         let config = settings.get_and_update();
         let has_position = changes.borrow_and_update().position.is_some();
-        let (mut pause, checked) = (PRUNE_INTERVAL, service.bucket.next_check());
+        let mut pause = PRUNE_INTERVAL;
+        let checked = service.bucket.next_check();
+
         if archive.timeline().is_some_and(|own| timeline_of_members(view, &own.cluster_id) > Some(own)) {
             archive.comparison.send_replace(BucketComparison::Requested);
         }
+
         if !config.uploads_archive() {
             if uploader.take().is_some() {
                 archive.comparison.send_replace(BucketComparison::Missing);
@@ -135,6 +141,7 @@ async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uplo
                         state.bucket.failure = Some(report);
                         state.bucket.behind_since_ms.get_or_insert(clock::unix_millis(clock::now()));
                     });
+
                     tokio::select! {
                         () = backoff.wait() => {}
                         Ok(()) = settings.changed() => settings.mark_changed(),
@@ -143,6 +150,7 @@ async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uplo
                 }
             }
         }
+
         let finished = async {
             let Some(uploader) = uploader.as_mut() else { return std::future::pending().await };
             uploader.wait_for_work(service).await;

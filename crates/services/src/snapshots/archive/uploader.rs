@@ -127,7 +127,8 @@ async fn upload_segment(
     segment: StoredSegment,
 ) -> Result<Option<StoredSegment>, AppError> {
     let local = LocalArchive(service.archive.state.borrow().dir.clone());
-    let (here, name) = (local.clone(), segment.name.clone());
+    let here = local.clone();
+    let name = segment.name.clone();
     match blocking(move || read_for_upload(&here, &name)).await?? {
         Ok(file) => Ok(Some(Box::pin(bucket.write(file)).await?)),
         Err(SegmentFault::OutOfMemory) => {
@@ -187,11 +188,14 @@ impl Uploader {
     ) -> Result<Self, AppError> {
         let catalog = bucket_upkeep::open_catalog(service, &bucket, timeline).await?;
         log_ignored(&catalog.ignored);
+
         let is_own = bucket_upkeep::own_timelines(&catalog);
         let outline = timeout(OUTLINE_TIMEOUT, Box::pin(catalog.outline(&is_own))).await.ok().transpose()?;
-        let (is_outlined, cold_bases) = (outline.is_some(), catalog.cold_bases());
+        let is_outlined = outline.is_some();
+        let cold_bases = catalog.cold_bases();
         let mut index = outline.unwrap_or(catalog.facts.index);
         index.retain_timelines(is_own);
+
         let mut uploader = Self {
             bucket,
             index,
@@ -213,6 +217,7 @@ impl Uploader {
             is_uploading: false,
             sending_base: JoinSet::new(),
         };
+
         uploader.forget_unlisted_bases();
         Ok(uploader)
     }
@@ -257,7 +262,8 @@ impl Uploader {
             if !self.cold_bases.is_empty() {
                 state.bucket.windows = self.index.clone().without_bases(&self.cold_bases).windows();
             }
-            (state.bucket.behind_since_ms, state.is_uploading) = (behind_since_ms, self.is_uploading);
+            state.bucket.behind_since_ms = behind_since_ms;
+            state.is_uploading = self.is_uploading;
         });
     }
 
@@ -270,10 +276,12 @@ impl Uploader {
     ) -> Result<Duration, AppError> {
         let position = service.archive.state.borrow().position.clone();
         let Some(timeline) = position.map(|position| position.timeline) else { return Ok(PRUNE_INTERVAL) };
+
         while let Some(done) = self.surveying.try_join_next() {
             self.finish_survey(service, done);
         }
         self.follow_checks(service, view);
+
         // Ask the other servers first, because that is free. Assume that the uploader is gone until they answer.
         if !self.is_uploading
             && self.next_listing(service, &timeline, true).is_some_and(|wait| wait.is_zero())
@@ -282,6 +290,7 @@ impl Uploader {
             view.fresh().await;
             self.follow_checks(service, view);
         }
+
         let others = OtherUploaders::of(service, view);
         let is_successor = !others.has_any && is_leader(service);
         let is_sole_uploader =
@@ -292,23 +301,28 @@ impl Uploader {
             self.decide(service, &timeline, &new_writers, others);
         }
         self.publish(service);
+
         let mut has_backlog = false;
         if self.is_uploading {
             self.start_base(service).await?;
-            let (current, older) = (self.missing(service, true).segments, self.missing(service, false).segments);
+            let current = self.missing(service, true).segments;
+            let older = self.missing(service, false).segments;
             has_backlog = older.len() > MAX_BACKLOG_SEGMENTS;
             let segments = current.into_iter().chain(older.into_iter().take(MAX_BACKLOG_SEGMENTS)).collect();
             self.upload_segments(service, segments, 1).await?;
         }
+
         // The leader prunes in an idle cluster, which may have no uploader.
         let prunes = self.is_uploading || is_successor;
         let next_survey = if prunes { self.next_prune.min(self.next_outline) } else { self.next_outline };
         if self.surveying.is_empty() && Instant::now() >= next_survey {
             self.start_survey(service, timeline.clone(), prunes);
         }
+
         if self.missing(service, true).base.is_none() && service.archive.state.borrow().users_upload.is_none() {
             service.uploads.forget_failed_base();
         }
+
         let until_retry = service.uploads.base_failure().map(|(_, wait)| wait.max(upload_grace() / 5));
         let until_listing = self.next_listing(service, &timeline, true).map(|wait| wait.max(upload_grace() / 5));
         let until_survey = self.surveying.is_empty().then(|| next_survey.saturating_duration_since(Instant::now()));
@@ -346,10 +360,15 @@ impl Uploader {
         let reported = current_check(service, view).filter(|reported| reported.check.place == self.place());
         let Some(ReportedCheck { check, is_from_uploader }) = reported else { return };
         if check.age() < self.learned.elapsed() && self.surveying.is_empty() && check.contradicts(&self.index) {
-            (self.next_outline, self.learned, self.listed) = (Instant::now(), Instant::now(), None);
+            self.next_outline = Instant::now();
+            self.learned = Instant::now();
+            self.listed = None;
         }
+
         let vouched = |safe| vouched_changes(&service.archive.state.borrow().index, &self.index, safe);
-        if let Some(changes) = check.current_copy().filter(|_| is_from_uploader && !self.is_uploading).and_then(vouched)
+        if is_from_uploader
+            && !self.is_uploading
+            && let Some(changes) = check.current_copy().and_then(vouched)
         {
             self.index.segments.push(changes);
             self.unreported_uploads = 0;
@@ -401,14 +420,17 @@ impl Uploader {
         let base = self.index.bases_of(timeline).map(|base| base.revision).max();
         let previous = others.map(|segment| segment.name.last).max().or(base).unwrap_or(0);
         let needed = self.missing(service, true).segments.first().map(|oldest| oldest.name.first);
-        let from = needed.filter(|_| !self.is_uploading).unwrap_or(previous);
+        let from = if self.is_uploading { previous } else { needed.unwrap_or(previous) };
+
         let index = self.bucket.list_from(timeline, from, self.known()).await?.index;
         let found = BackupFacts { index, ..BackupFacts::default() };
+
         let compared = timeout(upload_grace(), confirm_timeline(service, &self.bucket, &found, timeline)).await;
         // A server that has lost its quorum must still upload its last writes, although it cannot ask etcd.
         if !compared.ok().and_then(Result::ok).unwrap_or_else(|| !has_copied_segment(service, &found.index, timeline)) {
             return Err(NotCompared.into());
         }
+
         let mut listed = found.index.segments;
         let known: HashSet<_> = self.index.segments_of(timeline).map(|segment| &segment.name).collect();
         let outlined: Vec<_> =
@@ -417,12 +439,16 @@ impl Uploader {
             outlined.iter().any(|one| one.name.contains(segment.name.first) && one.name.contains(segment.name.last))
         };
         listed.retain(|segment| !known.contains(&segment.name) && !is_outlined(segment));
+
         let new_writers: Vec<String> = listed.iter().map(|segment| segment.name.writer.clone()).collect();
         self.index.segments.extend(listed);
+
         if self.missing(service, true).base.is_some() {
             self.refresh_bases(service).await?;
         }
-        (self.listed, self.learned) = (Some((timeline.clone(), Instant::now())), Instant::now());
+
+        self.listed = Some((timeline.clone(), Instant::now()));
+        self.learned = Instant::now();
         Ok(new_writers)
     }
 
@@ -434,12 +460,14 @@ impl Uploader {
         new_writers: &[String],
         others: OtherUploaders,
     ) {
-        let (missing, is_leader) = (self.missing(service, true), is_leader(service));
+        let missing = self.missing(service, true);
+        let is_leader = is_leader(service);
         let base_delay = match (others.has_any || service.context.external.is_some(), is_leader) {
             (true, _) => list_interval() * BASE_TAKEOVER_INTERVALS,
             (false, true) => Duration::ZERO,
             (false, false) => list_interval() / 2,
         };
+
         let is_segment_overdue =
             self.until_overdue(service, &missing, !others.has_any && is_leader).is_some_and(|wait| wait.is_zero());
         let newest = self.index.segments_of(timeline).max_by_key(|segment| segment.name.last);
@@ -452,11 +480,13 @@ impl Uploader {
             is_overdue: is_segment_overdue
                 || missing.base.is_some_and(|base| self.waited(base.created_ms) >= base_delay),
         });
+
         self.unreported_uploads = if new_writers.is_empty() { 0 } else { self.unreported_uploads.saturating_add(1) };
         if is_uploading && (!self.is_uploading || !new_writers.is_empty()) {
             // This server's check lacks the segments from the other servers, so its uploads could not extend it.
             service.bucket.request_check();
         }
+
         if std::mem::replace(&mut self.is_uploading, is_uploading) != is_uploading {
             let message = if is_uploading {
                 "this server now uploads the archive"
@@ -477,7 +507,8 @@ impl Uploader {
         let is_allowed = |base: &BaseSnapshot| base.is_encrypted || !keyring::settings().is_on();
         if let Some(base) = self.missing(service, true).base.filter(|base| is_free && is_allowed(base)) {
             self.prepare_bucket(service).await?;
-            let (bucket, local) = (self.bucket.clone(), LocalArchive(service.archive.state.borrow().dir.clone()));
+            let bucket = self.bucket.clone();
+            let local = LocalArchive(service.archive.state.borrow().dir.clone());
             let service = service.clone();
             self.sending_base.spawn(async move { bucket_upkeep::send_base(&service, &bucket, &local, &base).await });
         }
@@ -529,7 +560,8 @@ impl Uploader {
         if !segments.is_empty() {
             self.prepare_bucket(service).await?;
         }
-        let (bucket, place) = (self.bucket.clone(), self.place());
+        let bucket = self.bucket.clone();
+        let place = self.place();
         let uploads: Vec<_> = segments.into_iter().map(|segment| upload_segment(service, &bucket, segment)).collect();
         let mut uploads = stream::iter(uploads).buffered(concurrency);
         while let Some(stored) = uploads.try_next().await? {
@@ -587,17 +619,23 @@ impl Uploader {
                 index.segments.extend(uploaded);
                 self.index.bases.retain(|base| !bases.contains(base) && !index.bases.contains(base));
                 index.bases.append(&mut self.index.bases);
-                (self.index, self.is_outlined, self.is_enforced, self.published_keys) =
-                    (index, true, is_enforced, None);
+
+                self.index = index;
+                self.is_outlined = true;
+                self.is_enforced = is_enforced;
+                self.published_keys = None;
                 prune_failure
             }
             Err(failure) => Some(failure.to_report()),
         };
+
         let next =
             |usual| Instant::now() + prune_interval(if failure.is_some() { PRUNE_RETRY_INTERVAL } else { usual });
-        (self.next_prune, self.next_outline) = (next(PRUNE_INTERVAL), next(OUTLINE_INTERVAL));
-        if let Some(report) = failure.clone().filter(|_| failure != service.archive.state.borrow().bucket.prune_failure)
-        {
+        self.next_prune = next(PRUNE_INTERVAL);
+        self.next_outline = next(OUTLINE_INTERVAL);
+
+        let is_new = failure != service.archive.state.borrow().bucket.prune_failure;
+        if is_new && let Some(report) = failure.clone() {
             log_failure!(warn, report, "cannot prune the archive in the bucket");
         }
         service.archive.note(|state| state.bucket.prune_failure = failure);

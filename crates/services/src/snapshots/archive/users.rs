@@ -98,18 +98,22 @@ pub(super) async fn run(service: &Arc<SnapshotService>) -> Option<ObservedUsers>
             }
         }
     };
+
     tokio::select! {
         () = service.context.wait_for_shutdown() => {}
         () = polls => {}
     }
+
     let uploads = service.settings().uploads_archive();
     // A server that has only just started may not be recording yet.
     if uploads && service.context.facts().is_ok() && !service.archive.is_failing() {
         service.archive.wait_until_recording(RECORDING_TIMEOUT).await;
     }
+
     let timeline = service.archive.state.borrow().position.clone()?.timeline;
     let version = timeout(LAST_READ_TIMEOUT, read_version(service, service.archive.users())).await.ok()??;
     let seen = ObservedUsers { timeline, version, config: service.settings() };
+
     // A snapshot only becomes a base while the archive is being recorded.
     if (uploads || !version.is_initial())
         && service.archive.timeline().is_some()
@@ -156,7 +160,8 @@ async fn newest_local_users(
     service: &SnapshotService,
     seen: &ObservedUsers,
 ) -> Result<Option<(Option<AuthVersion>, BaseSnapshot)>, AppError> {
-    let (local, known) = (LocalArchive(seen.config.place(&service.context.data)), known_files(service));
+    let local = LocalArchive(seen.config.place(&service.context.data));
+    let known = known_files(service);
     Ok(newest_users(&blocking(move || local.list_bases(&known)).await??, &seen.timeline))
 }
 
@@ -236,10 +241,12 @@ async fn query_version(service: &SnapshotService, previous: Option<AuthVersion>)
 
 impl UsersWatcher {
     async fn poll(&mut self, service: &SnapshotService) -> Result<(), AppError> {
-        let (archive, config) = (&service.archive, service.settings());
+        let archive = &service.archive;
+        let config = service.settings();
         if !config.uploads_archive() {
             archive.note(|state| state.users_upload = None);
         }
+
         let Some(timeline) = archive.timeline() else { return Ok(()) };
         let previous = self.observed.as_ref().filter(|seen| seen.timeline == timeline).map(|seen| seen.version);
         let Some(version) = read_version(service, previous).await else {
@@ -254,18 +261,24 @@ impl UsersWatcher {
             return Ok(());
         };
         self.failed_polls = 0;
+
         let seen = ObservedUsers { timeline, version, config };
         let later_check = |at: Instant| service.bucket.own_check().filter(|check| check.age() < at.elapsed());
         let is_deleted = self.archived.and_then(later_check).is_some_and(|check| {
             seen.config.uploads_archive() && !version.is_covered_by(check.safe_point.and_then(|safe| safe.users))
         });
+
         if self.observed.replace(seen.clone()).as_ref() != Some(&seen) || self.archived.is_none() || is_deleted {
             self.archived = None;
             self.archived = self.archive(service, &seen).await?.then(Instant::now);
         }
+
         if self.archived.is_some() {
             self.upload_due = None;
-            archive.note(|state| (state.unsaved_users, state.users_upload) = (None, None));
+            archive.note(|state| {
+                state.unsaved_users = None;
+                state.users_upload = None;
+            });
         }
         Ok(())
     }
@@ -278,12 +291,17 @@ impl UsersWatcher {
         let local = LocalArchive(seen.config.place(&service.context.data));
         let newest = newest_local_users(service, seen).await?;
         let is_saved = seen.version.is_covered_by(newest.as_ref().and_then(|(version, _)| *version));
-        let unsaved = Some(seen.version).filter(|_| !is_saved);
+        let unsaved = if is_saved { None } else { Some(seen.version) };
         if service.archive.state.borrow().unsaved_users != unsaved {
             service.archive.update(|state| state.unsaved_users = unsaved);
         }
+
+        if !seen.config.uploads_archive() {
+            return Ok(is_saved);
+        }
+
         // While users keep changing, the local base is never quite current, but may still be newer than the bucket's.
-        let Some((Some(version), base)) = newest.filter(|_| seen.config.uploads_archive()) else { return Ok(is_saved) };
+        let Some((Some(version), base)) = newest else { return Ok(is_saved) };
         if !self.may_upload(service) || (seen.config.encryption.is_on() && !base.is_encrypted) {
             return Ok(false);
         }

@@ -60,7 +60,8 @@ impl SegmentWriter {
     pub(super) async fn write(mut self, segment: SegmentBuilder, reserved: u64) -> Result<StoredSegment, AppError> {
         let leases = self.look_up_leases(&segment).await;
         blocking(move || {
-            let (keys, dir) = (BackupKeys::load(), self.local.root());
+            let keys = BackupKeys::load();
+            let dir = self.local.root();
             let protection = BackupProtection::decide(&keys)?;
             let encoded = segment.encode(leases).and_then(|bytes| ProtectedSegment::new(&segment, bytes, &protection));
             let file = encoded.on("write a segment in", &dir)?;

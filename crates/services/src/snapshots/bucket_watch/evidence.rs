@@ -26,7 +26,11 @@ pub(crate) fn served_timeline(service: &SnapshotService) -> Option<Timeline> {
 /// Returns the check that this server relies on, if any server has recently checked the configured bucket.
 pub(crate) fn current_check(service: &SnapshotService, view: &ViewService) -> Option<ReportedCheck> {
     let (settings, place) = service.bucket.state.borrow().target.clone()?;
-    let timeline = served_timeline(service).filter(|_| settings == service.settings().s3)?;
+    let timeline = served_timeline(service)?;
+    if settings != service.settings().s3 {
+        return None;
+    }
+
     let is_from_uploader = service.archive.is_uploading();
     let mut all = Vec::from_iter(service.bucket.own_check().map(|check| ReportedCheck { check, is_from_uploader }));
     if let Some(view) = view.latest()

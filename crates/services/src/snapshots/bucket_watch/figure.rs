@@ -46,11 +46,15 @@ pub fn at_risk(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
         *service.bucket.excess.lock() = RiskExcess::default();
         return DataAtRisk::without_bucket();
     }
+
     let check = current_check(service, view).map(|reported| reported.check).ok_or_else(|| why_unchecked(service));
     let check = check.and_then(|check| if check.needs_retrieval { Err(RETRIEVAL_NOTE.to_owned()) } else { Ok(check) });
-    let (archive, polled) = (&service.archive, service.context.facts().ok().map(|facts| facts.revision));
+
+    let archive = &service.archive;
+    let polled = service.context.facts().ok().map(|facts| facts.revision);
     let safe = check.as_ref().ok().and_then(|check| check.current_copy());
     let safe_users = safe.and_then(|safe| safe.users);
+
     let risk = DataAtRisk::assess(&RiskFacts {
         uploads: if config.uploads_archive() { BucketUploads::Changes } else { BucketUploads::Snapshots },
         // The watch is ahead of the health check, unless recording is paused.
@@ -60,14 +64,17 @@ pub fn at_risk(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
         now_ms: clock::unix_millis(clock::now()),
         check,
     });
+
     // A server that is not serving has a more important problem to report.
     let is_exceeded = polled.is_some() && promised_seconds(&config).is_some_and(|seconds| risk.exceeds(seconds));
     let mut excess = service.bucket.excess.lock();
     excess.writes_since = is_exceeded.then(|| excess.writes_since.unwrap_or_else(Instant::now));
+
     // If users keep changing, the bucket is always a little behind, so only a lack of progress counts.
     let stalled = excess.users_since.filter(|(users, _)| *users == safe_users);
     let lacks_users = risk.users == Some(true) && config.uploads_archive();
     excess.users_since = lacks_users.then(|| stalled.unwrap_or_else(|| (safe_users, Instant::now())));
+
     let limit = faults::tunable("QUORATE_TEST_AT_RISK_MS", OVERDUE_TIMEOUT);
     let is_overdue = excess.writes_since.is_some_and(|since| since.elapsed() >= limit)
         || excess.users_since.is_some_and(|(_, since)| since.elapsed() >= limit * USERS_TIMEOUT_FACTOR);

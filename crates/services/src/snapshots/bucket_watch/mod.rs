@@ -49,14 +49,19 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
 }
 
 async fn keep_checking(service: &SnapshotService, view: &ViewService) {
-    let (mut settings, mut served, mut views) =
-        (service.watch_settings(), service.served.subscribe(), view.subscribe());
+    let mut settings = service.watch_settings();
+    let mut served = service.served.subscribe();
+    let mut views = view.subscribe();
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL.min(check_interval()));
-    let (mut checker, mut is_requested, mut not_before) = (BucketChecker::default(), false, Instant::now());
+    let mut checker = BucketChecker::default();
+    let mut is_requested = false;
+    let mut not_before = Instant::now();
+
     loop {
         let s3 = settings.get_and_update().s3;
-        let timeline = served_timeline(service).filter(|_| s3.is_on);
-        if let Some(timeline) = timeline.as_ref().filter(|_| Instant::now() >= not_before)
+        let timeline = if s3.is_on { served_timeline(service) } else { None };
+        if let Some(timeline) = &timeline
+            && Instant::now() >= not_before
             && (is_requested || is_due(service, view).await)
         {
             if std::mem::take(&mut is_requested) {
@@ -70,13 +75,18 @@ async fn keep_checking(service: &SnapshotService, view: &ViewService) {
             };
             not_before = Instant::now() + pause;
         }
+
         let wait = if is_requested { Duration::ZERO } else { time_until_due(service, view) };
         tokio::select! {
             () = sleep_until(not_before.max(Instant::now() + wait)), if timeline.is_some() => {}
             () = service.bucket.requested.notified() => {
-                (is_requested, not_before) = (true, not_before.min(Instant::now() + MIN_CHECK_INTERVAL));
+                is_requested = true;
+                not_before = not_before.min(Instant::now() + MIN_CHECK_INTERVAL);
             }
-            Ok(()) = settings.changed() => (is_requested, not_before) = (true, Instant::now()),
+            Ok(()) = settings.changed() => {
+                is_requested = true;
+                not_before = Instant::now();
+            }
             Ok(()) = served.changed() => {}
             Ok(()) = views.changed() => {}
             () = service.context.wait_for_shutdown() => return std::future::pending().await,
@@ -108,14 +118,17 @@ async fn is_due(service: &SnapshotService, view: &ViewService) -> bool {
 }
 
 async fn keep_filled(service: &Arc<SnapshotService>, view: &ViewService) {
-    let (mut missing, mut health) = (None, service.context.health.clone());
+    let mut missing = None;
+    let mut health = service.context.health.clone();
     loop {
         let checked = service.bucket.next_check();
         let is_serving = health.borrow_and_update().facts().is_ok();
-        let again = match current_check(service, view).filter(|_| is_serving) {
-            Some(reported) => refill::refill(service, &reported.check, &mut missing).await,
-            None => None,
+        let again = if is_serving && let Some(reported) = current_check(service, view) {
+            refill::refill(service, &reported.check, &mut missing).await
+        } else {
+            None
         };
+
         tokio::select! {
             () = checked => {}
             // This also notices a new leader, and the checks of the other servers.
@@ -154,6 +167,7 @@ impl BucketChecker {
     async fn check(&mut self, service: &SnapshotService, s3: &S3Config, timeline: &Timeline) -> bool {
         let began = Instant::now();
         let listed = Box::pin(self.list(service, s3, timeline)).await;
+
         let failure = listed.as_ref().err().map(AppError::to_report);
         match &failure {
             Some(report) if self.logged.is_new(report) => {
@@ -162,8 +176,12 @@ impl BucketChecker {
             Some(_) => {}
             None => self.logged.clear(),
         }
+
         // A new client evaluates the chain of credentials again.
-        self.bucket.take_if(|_| failure.is_some());
+        if failure.is_some() {
+            self.bucket = None;
+        }
+
         let is_success = failure.is_none();
         service.bucket.state.send_modify(|state| {
             let uploaded = state.uploaded_meanwhile.take().unwrap_or_default();
@@ -197,11 +215,14 @@ impl BucketChecker {
         let place = target.as_ref().ok().map(place_of);
         service.bucket.state.send_if_modified(|state| {
             state.check.take_if(|(check, _)| Some(&check.place) != place.as_ref());
-            (state.target, state.uploaded_meanwhile) = (place.map(|place| (s3.clone(), place)), Some(Vec::new()));
+            state.target = place.map(|place| (s3.clone(), place));
+            state.uploaded_meanwhile = Some(Vec::new());
             false
         });
+
         let target = target?;
         let place = place_of(&target);
+
         if let Some((check, files)) = self.last_full.take()
             && self.short_checks < MAX_SHORT_CHECKS
             && check.timeline == *timeline
@@ -212,13 +233,16 @@ impl BucketChecker {
             self.short_checks += 1;
             return Ok(self.last_full.insert((check, files)).0.clone());
         }
+
         let bucket = self.connect(service, target).await?;
         let catalog = open_catalog(service, bucket, timeline).await?;
         let is_confirmed = confirm_timeline(service, bucket, &catalog.facts, timeline).await.unwrap_or(false);
+
         let check = catalog.bucket_check(place, timeline);
         let files = catalog.newest_files(timeline, service.settings().uploads_archive());
-        (self.last_full, self.short_checks) =
-            (Some(check.clone()).filter(|check| is_confirmed && !check.is_replaced).zip(files), 0);
+        let is_reusable = is_confirmed && !check.is_replaced;
+        self.last_full = is_reusable.then(|| check.clone()).zip(files);
+        self.short_checks = 0;
         Ok(check)
     }
 

@@ -45,6 +45,7 @@ pub(super) async fn refill(
         *missing = None;
         return None;
     }
+
     let now = Instant::now();
     missing.take_if(|known| (&known.place, &known.timeline) != (&check.place, &check.timeline));
     let missing = missing.get_or_insert_with(|| MissingCopy {
@@ -54,16 +55,19 @@ pub(super) async fn refill(
         next_attempt: now,
         backoff: Backoff::new(check_interval() / 2, MAX_RETRY_INTERVAL),
     });
+
     let takeover = missing.noticed + check_interval() * TAKEOVER_INTERVALS;
     let due = if is_leader(service) { missing.next_attempt } else { missing.next_attempt.max(takeover) };
     if now < due {
         return Some(due);
     }
+
     if is_snapshot_on_its_way(service).await
         || after_event::attempt(service, SnapshotEvent::EmptyBucket).await == AttemptOutcome::Postponed
     {
         return Some(now + POSTPONED_INTERVAL);
     }
+
     missing.next_attempt = Instant::now() + missing.backoff.next_delay();
     Some(missing.next_attempt)
 }

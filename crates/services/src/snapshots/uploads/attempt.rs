@@ -48,16 +48,19 @@ pub(crate) async fn attempt(
     connected: &mut Option<CachedBucket>,
 ) -> Result<AttemptOutcome, UploadError> {
     let manifest = check_still_good(pending)?;
+
     let failed_with = |place: &str, failure: AppError| UploadError::Failed {
         name: pending.name.clone(),
         place: place.to_owned(),
         cancel: cancel_command(service, pending),
         source: Box::new(failure.to_report()),
     };
+
     let target = config.with(&pending.options).and_then(|config| config.target());
     let target = target.map_err(|error| failed_with("object storage", error.into()))?;
     let place = target.to_string();
     let failed = |error: S3Error| failed_with(&place, error.into());
+
     let mut is_new = false;
     loop {
         let bucket = match connected {
@@ -68,6 +71,7 @@ pub(crate) async fn attempt(
                 bucket
             }
         };
+
         abort_stale_uploads(service, &bucket).await;
         let prepare = async {
             key_files::required_before_backup(key_files::publish_in_bucket(&bucket).await)?;
@@ -78,11 +82,13 @@ pub(crate) async fn attempt(
             *connected = None;
             return Err(failed_with(&place, failure));
         }
+
         if pending.is_shared
             && let Some(found) = find_slot_in_bucket(service, &bucket, &manifest).await
         {
             return Ok(AttemptOutcome::AlreadyThere(found));
         }
+
         match upload_with_manifest(service, &bucket, pending, &manifest).await {
             Ok(true) => return Ok(AttemptOutcome::Uploaded(bucket.url(&bucket.key(&pending.name)), manifest)),
             Ok(false) => return Err(UploadError::NotFound(pending.name.clone())),
@@ -212,6 +218,7 @@ async fn upload_with_manifest(
     let key = bucket.key(&pending.name);
     uploads.progress.0.store(0, Ordering::Relaxed);
     uploads.progress.1.store(manifest.size, Ordering::Relaxed);
+
     let notify = |id: &str, state: MultipartState| {
         if state == MultipartState::Over {
             return forget_multipart_upload(service, id);
@@ -223,11 +230,13 @@ async fn upload_with_manifest(
             }
         });
     };
+
     let sent = send_snapshot(bucket, &pending.dir, manifest, notify, &uploads.progress.0).await?;
     if pending.is_gone() {
         bucket.delete(std::slice::from_ref(&key)).await?;
         return Ok(false);
     }
+
     listing::write_manifest(bucket, manifest, &sent).await.map(|()| true)
 }
 

@@ -56,20 +56,24 @@ pub async fn run(service: Arc<SnapshotService>) {
     // The last upload with each base name, if the bucket has not been pruned since.
     let mut unpruned = BTreeMap::new();
     let mut previous = settings.get().s3;
+
     loop {
         service.uploads.retry_load(&service.context.data);
         let uploads = &service.uploads;
+
         // An operator may have corrected the bucket's policy or a file, so even unchanged settings end the backoff.
         if settings.has_changed() {
             uploads.retry_now();
             tidied = None;
         }
+
         let config = settings.get_and_update().s3;
         let now = clock::monotonic();
         if config != previous {
             uploads.forget_outdated_check(&service.context.data, &config);
             previous = config.clone();
         }
+
         let wanted = |pending: &PendingUploadEntry| pending.is_enabled(&config);
         let left_to_others = |pending: &PendingUploadEntry| pending.remaining_deferral(clock::now());
         let all = uploads.pending();
@@ -79,6 +83,7 @@ pub async fn run(service: Arc<SnapshotService>) {
                 &Err(AppError::from(UploadError::Disabled(unwanted.name.clone())).to_report()),
             );
         }
+
         let (later, wanted): (Vec<&PendingUploadEntry>, Vec<&PendingUploadEntry>) =
             all.iter().filter(|pending| wanted(pending)).partition(|pending| left_to_others(pending).is_some());
         let turn = |pending: &&PendingUploadEntry| UploadPriority {
@@ -92,9 +97,12 @@ pub async fn run(service: Arc<SnapshotService>) {
                 Box::pin(prune_all(&service, &config, connected.as_ref(), &mut unpruned)).await;
             }
             // If the attempt left a multipart upload behind, clean it up soon.
-            tidied = tidied.filter(|_| !uploads.has_stale_uploads());
+            if uploads.has_stale_uploads() {
+                tidied = None;
+            }
             continue;
         }
+
         if tidied.is_none_or(|at| at.elapsed() >= tidy_every) {
             tidied = Some(clock::monotonic());
             if uploads.has_stale_uploads() {
@@ -103,6 +111,7 @@ pub async fn run(service: Arc<SnapshotService>) {
             delete_local_copies(&service).await;
             Box::pin(prune_all(&service, &config, connected.as_ref(), &mut unpruned)).await;
         }
+
         let due = wanted.iter().filter_map(|pending| Some(pending.due?.saturating_duration_since(now)));
         let next = due.chain(later.iter().filter_map(|pending| left_to_others(pending))).min();
         let wait = next.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL).min(tidy_every);
@@ -148,10 +157,12 @@ async fn upload_one(
     let done = attempt(service, config, &pending, connected).await;
     let took = begun.elapsed();
     uploads.set_current(None);
+
     if !matches!(done, Ok(AttemptOutcome::AlreadyThere(_))) {
         let label = if done.is_ok() { "success" } else { "error" };
         uploads.seconds.get_or_create(&[("status", label)]).observe(took.as_secs_f64());
     }
+
     match done {
         Ok(AttemptOutcome::Uploaded(url, manifest)) => {
             tracing::info!(
@@ -162,6 +173,7 @@ async fn upload_one(
                 took_ms = took.as_millis(),
                 "snapshot uploaded and verified"
             );
+
             let is_automatic = [
                 SCHEDULED_REASON,
                 DRILL_REASON,
@@ -171,6 +183,7 @@ async fn upload_one(
                 UPGRADE_REASON,
             ]
             .contains(&manifest.reason.as_str());
+
             let last = NewestUpload { url: url.clone(), at: clock::rfc3339(clock::now()), manifest: manifest.clone() };
             record_completed_upload(service, config, &pending, last).await;
             uploads.answer_waiters(&pending, &Ok(url));
@@ -192,6 +205,7 @@ async fn upload_one(
             let is_deleted = matches!(error, UploadError::NotFound(_));
             let cause = error.cause_code();
             let report = AppError::from(error).to_report();
+
             let mut failed = pending.clone();
             let pause = failed.back_off(&report, cause);
             log_failure!(
@@ -201,6 +215,7 @@ async fn upload_one(
                 again_in_s = (!is_over).then_some(pause.as_secs()),
                 "cannot upload a snapshot"
             );
+
             service.uploads.change_or_log(&service.context.data, |file| {
                 if is_over {
                     file.remove_pending(&pending);
@@ -209,11 +224,13 @@ async fn upload_one(
                     }
                 } else if let Some(entry) = file.pending.iter_mut().find(|other| other.is_same_snapshot(&pending)) {
                     let since = entry.missing_since.take().or_else(|| Some(clock::rfc3339(clock::now())));
-                    entry.missing_since = since.filter(|_| is_missing);
-                    (entry.failures, entry.due) = (failed.failures, failed.due);
+                    entry.missing_since = if is_missing { since } else { None };
+                    entry.failures = failed.failures;
+                    entry.due = failed.due;
                     entry.last_failure = failed.last_failure.take();
                 }
             });
+
             uploads.answer_waiters(&pending, &Err(report.clone()));
             // Retries are unlimited, so only run the operator's command for the first failure and for a permanent
             // failure.
@@ -258,6 +275,7 @@ async fn delete_local_copies(service: &SnapshotService) {
             // Keep the entry for later. A directory without manifests may be an unmounted disk, and a snapshot with an
             // unreadable manifest may have a hold.
             quorate_snapshot::share::check_response(&dir)?;
+
             let is_there = dir.join(manifest::METADATA_DIR).is_dir();
             let listed = list::one(&dir, name.as_ref());
             if !is_there || listed.as_ref().is_some_and(|listed| listed.status == SnapshotStatus::Unreadable) {
@@ -266,11 +284,13 @@ async fn delete_local_copies(service: &SnapshotService) {
             if listed.and_then(|listed| listed.manifest).is_some_and(|manifest| manifest.held) {
                 return Ok(true);
             }
+
             durable::remove_file(&dir.join(&name))?;
             manifest::remove(&dir, &name)?;
             dir::remove_links(&dir, &[name])?;
             Ok(true)
         });
+
         match removed.await {
             Ok(Ok(true)) => {
                 service
@@ -304,7 +324,9 @@ async fn prune_all(
     for (name, uploaded) in std::mem::take(unpruned) {
         // After a change of the settings, the next upload prunes the bucket.
         let current = connected.filter(|one| config.is_on && config.target().is_ok_and(|target| target == one.target));
-        let (Some(current), Ok(base)) = (current, name.parse()) else { continue };
+        let Some(current) = current else { continue };
+        let Ok(base) = name.parse() else { continue };
+
         if let Some(report) = prune_bucket(service, config, &current.bucket, &base, &uploaded).await {
             failure = Some(report);
             unpruned.insert(name, uploaded);
@@ -324,8 +346,10 @@ async fn prune_bucket(
     if super::timelines::has_conflict(service) {
         return None;
     }
+
     let remote = S3Store::new(bucket.clone(), &service.context.data);
     let policy = service.settings().s3_policy(config);
+
     let listing = async {
         let stores =
             SnapshotStores { s3: config.clone(), asked: Some(true), ..manage::stores(service, BTreeMap::new())? };
@@ -337,6 +361,7 @@ async fn prune_bucket(
         prune::take_other_histories(&mut all, &locator).await?;
         Ok::<_, AppError>(all)
     };
+
     let all = match Box::pin(listing).await {
         Ok(all) => all,
         Err(failure) => {
@@ -344,6 +369,7 @@ async fn prune_bucket(
             return Some(failure.to_report());
         }
     };
+
     let here = LocalStore(service::dir(service)).list().await.unwrap_or_default();
     match hold_before_rollback(&remote, &all, &here, uploaded).await {
         Ok(None) => {}
@@ -354,10 +380,12 @@ async fn prune_bucket(
             log_failure!(error, failure.to_report(), "cannot hold the snapshots from before etcd went back");
         }
     }
+
     let unread = all.iter().filter(|listed| listed.status == SnapshotStatus::Unreadable).count();
     if unread > 0 {
         tracing::warn!(unread, place = remote.place(), "keeping snapshots with unreadable manifests");
     }
+
     let owner = crate::snapshots::service::owner(service);
     let namesakes = prune::renamed(&all, base, &owner).namesakes;
     if namesakes > 0 {
@@ -373,5 +401,6 @@ async fn prune_bucket(
             "found snapshots from another server with the same node-name; retention ignores them"
         );
     }
+
     prune::apply_retention(&remote, &all, base, &owner, RetentionScope::Cluster, &policy, &[]).await.failure
 }

@@ -78,7 +78,8 @@ impl PendingUploadEntry {
         let failures = if lacks_file { 1 } else { self.failures };
 
         let pause = uploads::pause(failures, first, quorate_base::random::jitter());
-        (self.last_failure, self.due) = (Some(failure.to_string()), Some(clock::monotonic() + pause));
+        self.last_failure = Some(failure.to_string());
+        self.due = Some(clock::monotonic() + pause);
         pause
     }
 
@@ -105,9 +106,10 @@ impl PendingUploadEntry {
     /// Returns how much longer this server leaves the upload to other servers, or `None` if it should upload now. The
     /// wait also ends if the clock was set back.
     pub(crate) fn remaining_deferral(&self, now: SystemTime) -> Option<Duration> {
-        let [since, until] = [Some(&self.since), self.not_before.as_ref()].map(|text| clock::parse_rfc3339(text?));
-        let left = until?.duration_since(now).ok().filter(|left| !left.is_zero())?;
-        (since? <= now).then_some(left)
+        let since = clock::parse_rfc3339(&self.since)?;
+        let until = clock::parse_rfc3339(self.not_before.as_ref()?)?;
+        let left = until.duration_since(now).ok().filter(|left| !left.is_zero())?;
+        (since <= now).then_some(left)
     }
 
     /// Returns true if both entries refer to the same snapshot, regardless of their progress.
@@ -286,6 +288,7 @@ impl UploadQueue {
         if !self.is_unread.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         let path = data.uploads();
         let mut found = match std::fs::read(&path).map(|bytes| serde_json::from_slice::<QueueFile>(&bytes)) {
             Ok(Ok(file)) => file,
@@ -298,16 +301,23 @@ impl UploadQueue {
             Err(error) if error.kind() == ErrorKind::NotFound => QueueFile::default(),
             Err(source) => return Err(WriteError { act: "read", path, source }),
         };
+
         let mut file = self.file.lock();
         let since = std::mem::take(&mut *file);
         found.pending.extend(since.pending);
         found.left.extend(since.left);
         found.unwanted.extend(since.unwanted);
-        found.abandoned = since.abandoned.or(found.abandoned.filter(|_| since.last.is_none()));
-        found.failed_check = since.failed_check.or(found.failed_check.filter(|_| since.last.is_none()));
+
+        if since.last.is_some() {
+            found.abandoned = None;
+            found.failed_check = None;
+        }
+        found.abandoned = since.abandoned.or(found.abandoned);
+        found.failed_check = since.failed_check.or(found.failed_check);
         if let Some(last) = since.last {
             found.record_newest_upload(last);
         }
+
         *file = found;
         self.is_unread.store(false, Ordering::Relaxed);
         Ok(())
@@ -393,7 +403,7 @@ impl UploadQueue {
     #[must_use]
     pub fn failed_check(&self, config: &S3Config) -> Option<String> {
         let is_current = self.checked_with.lock().as_ref().is_none_or(|checked| checked == config);
-        self.file.lock().failed_check.clone().filter(|_| config.is_on && is_current)
+        if config.is_on && is_current { self.file.lock().failed_check.clone() } else { None }
     }
 
     /// Makes every pending upload due now.
