@@ -21,15 +21,15 @@ pub fn count_entries(file: &File) -> io::Result<Option<u64>> {
     let from = size.saturating_sub(END_RECORD_BYTES as u64 + MAX_COMMENT_BYTES);
     let mut tail = vec![0; usize::try_from(size - from).map_err(io::Error::other)?];
     file.read_exact_at(&mut tail, from)?;
+    if tail.len() < END_RECORD_BYTES {
+        return Ok(None);
+    }
 
     let is_end = |at: &usize| {
         let comment = tail.get(at + 20..at + 22).map(|bytes| usize::from(u16::from_le_bytes([bytes[0], bytes[1]])));
         tail[*at..].starts_with(b"PK\x05\x06") && comment == Some(tail.len() - at - END_RECORD_BYTES)
     };
-    let Some(at) = (0..=tail.len().saturating_sub(END_RECORD_BYTES)).rev().find(is_end) else { return Ok(None) };
-    if tail.len() < END_RECORD_BYTES {
-        return Ok(None);
-    }
+    let Some(at) = (0..=tail.len() - END_RECORD_BYTES).rev().find(is_end) else { return Ok(None) };
 
     let count = u16::from_le_bytes([tail[at + 10], tail[at + 11]]);
     if count != u16::MAX {
@@ -48,4 +48,16 @@ pub fn count_entries(file: &File) -> io::Result<Option<u64>> {
     file.read_exact_at(&mut bytes, large)?;
     let count = bytes[32..40].try_into().map_or(u64::MAX, u64::from_le_bytes);
     Ok(bytes.starts_with(b"PK\x06\x06").then_some(count))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncated_end_record_has_no_entries() {
+        let mut file = tempfile::tempfile().unwrap();
+        io::Write::write_all(&mut file, b"PK\x05\x06").unwrap();
+        assert_eq!(count_entries(&file).unwrap(), None);
+    }
 }
