@@ -106,9 +106,8 @@ diagnostic! { PkiError [Write, Dir, Worker] {
     Self::CaKeyMissing { key, .. } => CaKeyMissing("restore {} from a backup", shell::quote_path(key)),
     Self::CaInvalid { path, .. } => CaInvalid("restore {} and its key from a backup", shell::quote_path(path)),
     Self::CaExpired { .. } => CaExpired(
-        "renew the CAs on every server: quorate certificate renew-ca. If you have new CAs of your own, add --ca-dir \
-         DIR. Then start the servers, and copy the new server-ca.crt to all clients. To restore a backup whose CAs \
-         have expired, add --new-identity to the restore instead"
+        "stop all servers, and renew the CAs on each of them: quorate certificate renew-ca. If you have new CAs of your \
+         own, add --ca-dir DIR on every server. Then start the servers, and copy the new server-ca.crt to all clients"
     ),
     Self::CaUnfit { .. } => CaInvalid(
         "nothing was changed. Supply a valid CA with its unencrypted key in PEM format. It must be allowed to issue \

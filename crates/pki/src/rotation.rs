@@ -103,7 +103,7 @@ pub fn has_imported_ca(data: &DataDir) -> Result<bool, PkiError> {
 /// Checks whether the current server CA has signed the staged server CA.
 ///
 /// The first result is true if clients that only trust the current CA will accept certificates from the staged CA. The
-/// second result is the expiry of the current CA.
+/// second result is the expiry of the CA that is being replaced.
 ///
 /// # Errors
 /// Fails if no CA is staged, or if either CA is unusable.
@@ -119,7 +119,7 @@ pub fn vouched_for(data: &DataDir) -> Result<(bool, SystemTime), PkiError> {
 
     // This server may already sign with the new CA, while some other servers do not yet.
     if present.fingerprint() == next.fingerprint() {
-        return Ok((true, present.not_after()));
+        return Ok((true, present.old_ca_expiry().unwrap_or(present.not_after())));
     }
 
     // A client may have only the signing CA, or only the top of its chain.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
+use quorate_base::clock;
 use quorate_base::datadir::DataDir;
 
 use crate::authority::{CaBundle, PEER_CA, SERVER_CA};
@@ -16,6 +17,11 @@ const PORTS: [(&str, &str); 2] = [(SERVER_CA, "client port"), (PEER_CA, "peer po
 
 fn quoted(der: &[u8]) -> String {
     format!("\"{}\"", x509::subject(der))
+}
+
+/// Like [`quoted`], with the expiry, because a CA's successor often has the same name.
+fn with_expiry(der: &[u8]) -> String {
+    format!("{} (valid until {})", quoted(der), x509::not_after(der).map(clock::rfc3339).unwrap_or_default())
 }
 
 /// Describes the issuers that etcd's ports trust beyond the cluster's own CAs, or returns `None` if there are none.
@@ -52,6 +58,8 @@ pub struct RevocationPlan {
     pub revoked: Vec<String>,
     /// Why certificates from an old CA are still accepted afterwards.
     pub still_accepted: Vec<String>,
+    /// True if this server does not sign with the staged server CA yet.
+    pub is_switch_pending: bool,
 }
 
 impl RevocationPlan {
@@ -69,7 +77,8 @@ impl RevocationPlan {
         let known: Vec<&[u8]> = files.iter().flat_map(|(file, _)| file.all()).collect();
         let generated: Vec<&[u8]> = known.iter().copied().filter(|der| x509::generated_name(der).is_some()).collect();
         let is_generated = |der: &&[u8]| generated.iter().any(|root| x509::have_same_key(root, der));
-        let mut plan = Self::default();
+        let is_switch_pending = staged.is_some_and(|staged| staged.server.file().signing() != files[0].0.signing());
+        let mut plan = Self { is_switch_pending, ..Self::default() };
 
         for (file, own_port) in &files {
             for old in file.anchors(TrustScope::Etcd) {
@@ -96,10 +105,29 @@ impl RevocationPlan {
                     quoted(new)
                 ));
             } else if *port == own_port {
-                self.revoked.push(format!("{} on etcd's {port}", quoted(old)));
+                self.revoked.push(format!("{} on etcd's {port}", with_expiry(old)));
             }
         }
     }
+}
+
+/// Names the signing CAs in `bundle`, so that the operator can spot a wrong directory.
+#[must_use]
+pub fn describe(bundle: &CaBundle) -> String {
+    let name = |ca| bundle.get(ca).file().signing().map(with_expiry).unwrap_or_default();
+    format!("new server CA: {}\nnew peer CA: {}\n", name(SERVER_CA), name(PEER_CA))
+}
+
+/// Returns a warning if the chain of the server CA does not end in a root.
+#[must_use]
+pub fn incomplete_chain(bundle: &CaBundle) -> Option<String> {
+    let file = bundle.server.file();
+    let top = file.path_to_root().pop().filter(|top| !x509::is_root(top))?;
+    Some(format!(
+        "server-ca.crt lacks the issuer of {}. Clients that need the whole chain, such as Python programs, will reject \
+         that file unless you append the chain up to the root",
+        quoted(top)
+    ))
 }
 
 /// Returns warnings about the access that these CAs give to others, which no setting can narrow.
@@ -163,7 +191,10 @@ mod tests {
             rotation::prepare(&data, Some(CaBundle { server: TestCa::pair(new), ..before })).unwrap();
             rotation::trust(&data).unwrap();
             let plan = RevocationPlan::of(&data).unwrap();
-            let expected: Vec<_> = revoked.iter().map(|name| format!("\"CN={name}\" on etcd's client port")).collect();
+            let expected: Vec<_> = revoked
+                .iter()
+                .map(|name| format!("\"CN={name}\" (valid until 4096-01-01T00:00:00Z) on etcd's client port"))
+                .collect();
             assert_eq!(plan.revoked, expected);
             assert_eq!(plan.still_accepted.len(), usize::from(!reason.is_empty()), "{plan:?}");
             assert!(plan.still_accepted.concat().contains(reason), "{plan:?}");
@@ -201,5 +232,13 @@ mod tests {
         let (_dir, data) = joined(&TestCa::bundle(&[&root.below("sub"), &root]));
         let expected = ("\"CN=root\"".to_owned(), rcgen::date_time_ymd(3000, 1, 1).into());
         assert_eq!(first_expiring_issuer(&data).unwrap(), Some(expected));
+    }
+
+    #[test]
+    fn chain_without_its_root_is_warned_about() {
+        let root = TestCa::root("root");
+        let sub = root.below("sub");
+        assert!(incomplete_chain(&TestCa::bundle(&[&sub])).unwrap().contains("CN=sub"));
+        assert_eq!(incomplete_chain(&TestCa::bundle(&[&sub, &root])), None);
     }
 }

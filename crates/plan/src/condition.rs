@@ -97,6 +97,7 @@ impl BackupImpact {
             | ErrorCode::NoQuorum
             | ErrorCode::OperationUndecided
             | ErrorCode::CertificateLost
+            | ErrorCode::CaExpired
             | ErrorCode::AddressUnavailable
             | ErrorCode::AlarmNoSpace
             | ErrorCode::AlarmCorrupt

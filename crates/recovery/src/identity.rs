@@ -59,6 +59,15 @@ diagnostic! { SealTokenMismatch {
     ),
 }}
 
+#[derive(Debug, thiserror::Error)]
+#[error("a CA in the backup expired on {0}")]
+struct SealedCaExpired(String);
+
+diagnostic!(SealedCaExpired => CaExpired(
+    "add --new-identity to restore the data without those CAs. The clients and the other servers then need this \
+     server's certificates and token"
+));
+
 /// The warning for a restore with a token that the cluster has since replaced.
 const OUTDATED_TOKEN_NOTE: &str = "this cluster's newest backups are signed with another token, so the given token and \
     the CAs that it opens may have been revoked. To keep them revoked, restore with the newest token instead";
@@ -307,10 +316,16 @@ impl RecoveryOperation<'_> {
 
 /// Returns when the sealed CAs were created, or 0 if this server has already had them. An imported CA may have been
 /// created before the CA that it has replaced.
-fn creation_time(sealed: &CaBundle, data: &DataDir) -> Result<u64, PkiError> {
-    let made = clock::unix_seconds(sealed.made(data, clock::now())?);
-    let has_had = quorate_pki::token::has_had_authority(data, &sealed.server.certificate).unwrap_or(false);
-    Ok(if has_had { 0 } else { made })
+fn creation_time(sealed: &CaBundle, data: &DataDir) -> Result<u64, AppError> {
+    if quorate_pki::token::has_had_authority(data, &sealed.server.certificate).unwrap_or(false) {
+        return Ok(0);
+    }
+
+    match sealed.made(data, clock::now()) {
+        Ok(made) => Ok(clock::unix_seconds(made)),
+        Err(PkiError::CaExpired { expired, .. }) => Err(SealedCaExpired(expired).into()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Determines whether this server's CAs are missing, unusable or valid.

@@ -13,6 +13,7 @@ use quorate_config::encryption::EncryptionMode;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::log_line;
+use quorate_pki::{PEER_CA, SERVER_CA};
 use quorate_plan::cluster_health;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::disk_space::disk_in_last_words;
@@ -118,6 +119,8 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     let archive = state.snapshots.archive.facts(&state.snapshots.settings());
     let history_conflicts = state.snapshots.timelines.borrow().conflicts.clone();
 
+    let expired_ca = if is_external { None } else { expired_ca(state) };
+
     // A guard in a field would be held until the whole struct is built.
     let recent_exits = state.recent_exits.lock().count_unexplained(&child, &storage);
     let key_file_failure = state.snapshots.key_file_failure.lock().clone();
@@ -166,6 +169,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         snapshot_age: snapshot_age(state, history.last_good.as_ref()),
         snapshot_interval: snapshot_interval(state),
         certificate: if is_external { None } else { first_expiring_certificate(state) },
+        expired_ca,
         programs: failing_client_certs(state),
         refused_clients: log_line::refused_clients(),
         client_over_limit: state.client_urls.over_limit(),
@@ -233,7 +237,18 @@ fn snapshot_interval(state: &ServerState) -> Option<u64> {
     settings.schedule.as_ref()?.interval(&DateTime::<Local>::from(clock::now()))
 }
 
+fn expired_ca(state: &ServerState) -> Option<String> {
+    let certificates = state.certificates.borrow();
+    let mut cas = certificates.iter().filter(|expiry| [SERVER_CA, PEER_CA].contains(&expiry.name));
+    cas.find(|ca| ca.not_after <= clock::now()).map(|ca| ca.name.to_owned())
+}
+
+/// Returns the name and the remaining days of the certificate that expires first, unless an expired CA is reported.
 fn first_expiring_certificate(state: &ServerState) -> Option<(String, u64)> {
+    if expired_ca(state).is_some() {
+        return None;
+    }
+
     let certificates = state.certificates.borrow();
     let first = certificates.iter().min_by_key(|expiry| expiry.not_after)?;
     Some((first.name.to_owned(), first.days_left().unwrap_or(0)))

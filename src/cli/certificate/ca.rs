@@ -12,7 +12,7 @@ use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::host;
 use quorate_config::RawOptions;
 use quorate_pki::trust_report::{self, RevocationPlan};
-use quorate_pki::{CaBundle, SERVER_CA, rotation};
+use quorate_pki::{CaBundle, PkiError, SERVER_CA, rotation};
 use quorate_services::rolling::RollingError;
 
 use crate::cli::command_config::{CommandAccess, load_config};
@@ -45,11 +45,15 @@ pub(super) struct RenewCaArgs {
 pub(super) fn renew(given: &RawOptions, args: &RenewCaArgs) -> Result<AppExitCode, AppError> {
     let config = load_config(given, CommandAccess::Write)?;
     let data = config.data();
+    let path = data.certificate(SERVER_CA).certificate;
+    if matches!(path.try_exists(), Ok(false)) {
+        return Err(PkiError::CaMissing(path).into());
+    }
+
     // Fail if the server is running. It would restart etcd to load the new files, and `rotate-ca` can replace its CAs
     // without an interruption.
     let _lock = lock::take(&data)?;
     data.check_owners()?;
-    let path = data.certificate(SERVER_CA).certificate;
 
     let Some(dir) = &args.ca_dir else {
         rotation::renew(&data)?;
@@ -63,7 +67,7 @@ pub(super) fn renew(given: &RawOptions, args: &RenewCaArgs) -> Result<AppExitCod
 
     let bundle = read_cas(dir)?.to_bundle()?;
     bundle.check(&config.certificate_names())?;
-    print_import_warnings(&bundle);
+    describe_import(&bundle);
     rotation::switch_while_stopped(&data, &bundle)?;
 
     output::print_stdout(&format!(
@@ -120,11 +124,21 @@ pub(super) fn rotate(given: &RawOptions, args: &RotateCaArgs) -> Result<AppExitC
     let config = load_config(given, CommandAccess::Write)?;
     // Always use the local server, so that this command never sends CA keys over the network.
     let target = local_target(&config);
-    if args.ca_dir.is_some() || rotation::has_imported_ca(&config.data()).unwrap_or(false) {
+    let has_imported_ca = rotation::has_imported_ca(&config.data()).unwrap_or(false);
+    if args.ca_dir.is_some() || has_imported_ca {
         check_own_version(&target)?;
     }
     if args.drop_old {
         return drop_old(&target, &config.data(), args);
+    }
+
+    if has_imported_ca && args.ca_dir.is_none() && rotation::next(&config.data())?.is_none() {
+        if args.sign {
+            return Err(NothingToSignWith.into());
+        }
+        output::print_stderr(
+            "warning: this replaces your imported CAs with generated CAs, because --ca-dir is not given\n",
+        );
     }
 
     let request = PrepareCaRequest { given: args.ca_dir.as_deref().map(read_cas).transpose()? };
@@ -132,7 +146,7 @@ pub(super) fn rotate(given: &RawOptions, args: &RotateCaArgs) -> Result<AppExitC
     let PreparedCa { dir, is_vouched_for, old_expires } =
         call_server(&target, endpoints::PREPARE_CAS, &request, "quorate certificate check", |_, _, _| {})?;
     if let Some(imported) = &imported {
-        print_import_warnings(imported);
+        describe_import(imported);
     }
 
     if args.trust_only || !(is_vouched_for || args.sign) {
@@ -167,6 +181,12 @@ fn drop_old(target: &ControlTarget, data: &DataDir, args: &RotateCaArgs) -> Resu
     let order = rolling::plan(target, RollingAction::DropOldCa)?;
     let plan = RevocationPlan::of(data)?;
 
+    if plan.is_switch_pending {
+        output::print_stderr(
+            "warning: the servers still use certificates from the old CAs, and first switch to the new CAs. Every \
+             client must already have the new server-ca.crt\n",
+        );
+    }
     for issuer in &plan.revoked {
         output::print_stderr(&format!("loses access: {issuer}\n"));
     }
@@ -198,11 +218,22 @@ fn drop_old(target: &ControlTarget, data: &DataDir, args: &RotateCaArgs) -> Resu
     Ok(AppExitCode::Done)
 }
 
-fn print_import_warnings(bundle: &CaBundle) {
-    for warning in trust_report::import_warnings(bundle) {
+fn describe_import(bundle: &CaBundle) {
+    output::print_stderr(&trust_report::describe(bundle));
+    for warning in trust_report::import_warnings(bundle).into_iter().chain(trust_report::incomplete_chain(bundle)) {
         output::print_stderr(&format!("warning: {warning}\n"));
     }
 }
+
+/// `--sign` would replace imported CAs with generated CAs that no client trusts yet.
+#[derive(Debug, thiserror::Error)]
+#[error("this server has no new CAs to sign with; nothing was changed")]
+struct NothingToSignWith;
+
+diagnostic!(NothingToSignWith => RequestRefused(
+    "if the last rotation is finished, there is nothing to do. To start another, add --ca-dir DIR for your own CAs, or \
+     omit --sign for generated CAs"
+));
 
 /// A file in `--ca-dir` could not be read.
 #[derive(Debug, thiserror::Error)]

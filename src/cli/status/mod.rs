@@ -211,6 +211,7 @@ mod tests {
         |o| (o.not_serving, o.others_serve) = (Some("etcd does not answer".into()), true),
         |o| o.alarms = vec!["NOSPACE".into(), "CORRUPT".into(), "NEW".into()],
         |o| (o.lost_certificate, o.is_running) = (Some("/d/server/tls/etcd/server-client.crt".into()), true),
+        |o| o.expired_ca = Some("server-ca".into()),
         |o| o.is_backup_key_only_here = true,
         |o| {
             let (node, mode) = ("node2".into(), "token".into());

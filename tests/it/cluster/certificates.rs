@@ -9,7 +9,7 @@ use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
 use super::join::wait_for_voters;
-use crate::kit::{Access, Cluster, Etcd, Node, Writer, delete_dir, eventually};
+use crate::kit::{Access, Cluster, Etcd, FaultHold, Node, Writer, delete_dir, eventually};
 
 const YEAR: i64 = 365 * 86_400;
 
@@ -221,4 +221,28 @@ fn failed_renewal_is_reported_even_if_etcd_does_not_come_back() {
     node.wait_ready();
     eventually("a renewal", || (node.quorate(&["certificate", "rotate"]).code == Some(0)).then_some(()));
     node.stop();
+}
+
+/// Regression test. The refused operation replaced the records of the finished steps, which the last server waited for.
+#[test]
+fn refused_operation_does_not_stop_the_operation_in_progress() {
+    let hold = FaultHold::new();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3);
+    cluster[0].env.push(("FAILPOINTS".into(), hold.at("rolling::begun")));
+    cluster.start_in_order();
+    cluster.all(|node| wait_for_voters(node, 3));
+    assert_eq!(cluster.leader().map(|node| node.name.as_str()), Some("node1"), "the leader's step comes last");
+
+    std::thread::scope(|scope| {
+        let first = scope.spawn(|| cluster[0].quorate(&["certificate", "rotate"]));
+        hold.wait_reached();
+        let finished = cluster[1].status_json()["rolling"].clone();
+
+        cluster[1].quorate(&["certificate", "rotate"]).fails(ErrorCode::Busy, &["node1"]);
+        assert_eq!(cluster[1].status_json()["rolling"], finished);
+
+        hold.release();
+        first.join().unwrap().succeeds();
+    });
+    cluster.stop();
 }

@@ -29,7 +29,7 @@ fn server_ca(node: &Node) -> String {
 #[test]
 fn ca_that_would_not_work_is_refused_and_an_expiry_is_announced() {
     let organization = organization_with(&["one", "peers"]);
-    let mut node = Node::new(&Etcd::usual());
+    let mut node = Node::new(&Etcd::usual()).with_clock(0);
     node.start_ready();
     let before = server_ca(&node);
 
@@ -47,11 +47,17 @@ fn ca_that_would_not_work_is_refused_and_an_expiry_is_announced() {
     switch_to(&node, &organization.ca_dir("one", "peers"));
     eventually("the warning", || warnings(&node, ErrorCode::CertificateExpiring).contains("peer-ca").then_some(()));
 
+    node.quorate(&["certificate", "rotate-ca", "--sign"]).fails(ErrorCode::RequestRefused, &["--ca-dir"]);
+
     // The organization extends the CA, and keeps its key.
     organization.certify("peers", 1000, "");
     rotate(&node, &["--ca-dir", &organization.ca_dir("one", "peers")]);
     assert!(rotate(&node, &["--drop-old"]).contains("same key"));
     eventually("the warning's end", || warnings(&node, ErrorCode::CertificateExpiring).is_empty().then_some(()));
+
+    node.set_clock(1001 * 86_400);
+    node.wait_code(ErrorCode::CaExpired, &["renew-ca"]);
+    assert_eq!(node.status_json()["health"], "unhealthy");
     node.stop();
 }
 

@@ -132,6 +132,8 @@ pub struct ServerFacts {
     pub is_running: bool,
     /// A missing certificate or key file, without which etcd rejects new clients.
     pub lost_certificate: Option<PathBuf>,
+    /// The name of a signing CA that has expired.
+    pub expired_ca: Option<String>,
     /// The names of etcd's active alarms, such as `NOSPACE`.
     pub alarms: Vec<String>,
     /// The size of the database file in bytes, or 0 if it is unknown.

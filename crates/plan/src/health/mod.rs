@@ -23,6 +23,7 @@
 //! | `backup-key…` | `backup_keys::assess` | `services::snapshots::key_files`, `services::token_copy` |
 //! | `rotation-not-backed-up` | `backup_keys::assess` | `services::snapshots::after_event` |
 //! | `certificate-lost` | `lost_certificate_problem` | `services::disk_sample` |
+//! | `ca-expired` | `expired_ca_problem` | The launcher's check of the certificates |
 //! | `certificate-expiring` | `overdue_problems` | `services::client_certs` |
 //! | `client…` | `client_certificate_problems` | `services::client_certs` |
 //! | `client-urls-not-served` | `client_access::refusal_problem` | `services::client_urls` |
@@ -115,6 +116,7 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     let mut problems: Vec<HealthProblem> = storage::file_problems(seen);
     problems.extend(storage::disk_problems(seen));
     problems.extend(lost_certificate_problem(seen));
+    problems.extend(expired_ca_problem(seen));
     problems.extend(lost_address_problem(seen));
     problems.extend(undecided_restore_problem(seen));
     problems.extend(diverged_cluster_problem(seen));
@@ -199,6 +201,16 @@ fn lost_certificate_problem(seen: &ServerFacts) -> Option<HealthProblem> {
         message,
         AdvisedAction::service(ServiceVerb::Restart),
     ))
+}
+
+/// Reports an expired CA. etcd's health check still passes, because its connection was opened before.
+fn expired_ca_problem(seen: &ServerFacts) -> Option<HealthProblem> {
+    let message = format!("{} has expired, so new connections to etcd fail", seen.expired_ca.as_ref()?);
+    let next = advise(
+        "stop all servers, run this on each of them, and start them again. If you have new CAs, add --ca-dir DIR",
+        seen.invocation.action(&["certificate", "renew-ca"]),
+    );
+    Some(problem(HealthCondition::Unhealthy, ErrorCode::CaExpired, message, next))
 }
 
 /// Reports that clients on other hosts cannot reach this server at its address.
@@ -422,7 +434,10 @@ fn overdue_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> {
 
     let certificate = seen.certificate.as_ref().filter(|(_, days)| *days < EXPIRY_WARNING_DAYS).map(|(name, days)| {
         let next = match name.ends_with("-ca") {
-            true => seen.invocation.action(&["certificate", "rotate-ca"]).into(),
+            true => advise(
+                "replace the CAs, and add --ca-dir DIR to use your own",
+                seen.invocation.action(&["certificate", "rotate-ca"]),
+            ),
             false if name.ends_with("-old") => {
                 seen.invocation.action(&["certificate", "rotate-ca", "--drop-old"]).into()
             }
@@ -431,7 +446,11 @@ fn overdue_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> {
         problem(
             HealthCondition::Degraded,
             ErrorCode::CertificateExpiring,
-            format!("{name} expires in {days} days"),
+            if *days == 0 {
+                format!("{name} has expired, or expires within a day")
+            } else {
+                format!("{name} expires in {days} days")
+            },
             next,
         )
     });

@@ -96,11 +96,12 @@ pub fn check_not_empty(keys: u64, allow_empty: bool) -> Result<(), RestoreRefusa
 /// The note for a restore that disables authentication.
 pub const DISABLES_AUTH_NOTE: &str = "authentication is enabled now, but is disabled in the restored data. After the \
     restore, every client has full access, including anyone who can reach a URL in client-urls-open, and the URLs in \
-    client-urls-password are not served";
+    client-urls-password are not served. A server with root-password-file enables authentication again before it serves \
+    those URLs";
 
 /// The closing line of a restore whose plan had [`DISABLES_AUTH_NOTE`].
-pub const AUTH_DISABLED_REMINDER: &str =
-    "Authentication is disabled in the restored data, so every client has full access until you enable it again.";
+pub const AUTH_DISABLED_REMINDER: &str = "Authentication is disabled in the restored data, so every client has full access until you or root-password-file \
+     enable it again.";
 
 /// The state of etcd's authentication before and after a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -70,6 +70,7 @@ pub async fn start(service: &RollingService, request: &RollingRequest) -> Result
         return Ok(RollingStatus { operation: Some(operation), steps });
     }
 
+    check_previous_has_ended(service).await?;
     if request.act == RollingAction::RenewCertificates {
         // Renew the shared client certificate first, because the other servers fetch it from this server.
         let data = service.cluster.context.data.clone();
@@ -102,6 +103,17 @@ pub async fn start(service: &RollingService, request: &RollingRequest) -> Result
         "starting a rolling operation on all servers, one at a time"
     );
     status(service).await
+}
+
+/// Fails if a server has not finished its step of the previous operation. Accepting a new operation would replace the
+/// record of this server's finished step, which that server needs for its turn.
+async fn check_previous_has_ended(service: &RollingService) -> Result<(), AppError> {
+    let RollingStatus { operation, steps } = status(service).await?;
+    let unfinished = steps.into_iter().find(|step| step.state.is_some_and(|state| !state.is_over()));
+    match unfinished.zip(operation) {
+        Some((step, operation)) => Err(RollingError::Busy { node: step.node, operation: Box::new(operation) }.into()),
+        None => Ok(()),
+    }
 }
 
 /// Returns the members. On a shared database, it first waits until each member responds or has left the list. A
