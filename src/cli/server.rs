@@ -127,11 +127,11 @@ impl ServerArgs {
             || self.force
     }
 
-    /// Returns the recovery that the flags ask for. Unless `is_reset` is set, that is only `--new-cluster`.
-    fn recovery_request(&self, config: &Config, is_reset: bool) -> RecoverRequest {
+    /// Returns the recovery that the flags ask for. Unless `is_recovery` is set, that is only `--new-cluster`.
+    fn recovery_request(&self, config: &Config, is_recovery: bool) -> RecoverRequest {
         RecoverRequest {
             action: match (&self.undo_reset, &config.cluster_reset_restore_path) {
-                _ if !is_reset => RequestedRecovery::NewCluster,
+                _ if !is_recovery => RequestedRecovery::NewCluster,
                 _ if self.rejoin => RequestedRecovery::Rejoin,
                 (Some(name), _) => RequestedRecovery::Undo((name != LAST_RESET).then(|| name.clone())),
                 (None, Some(backup)) => RequestedRecovery::Restore(backup.clone()),
@@ -167,13 +167,13 @@ fn check_etcd_arguments(config: &Config) -> Result<(), AppError> {
 
 /// Loads the configuration. When starting on existing data, it waits for the network instead of failing, because
 /// nothing else is wrong and not every init system would restart the server.
-fn load_waiting_for_network(given: &RawOptions, is_start: bool) -> LoadedConfig {
+fn load_waiting_for_network(given: &RawOptions, may_be_start: bool) -> LoadedConfig {
     let begun = clock::monotonic();
     let mut is_said = false;
     loop {
         let loaded = quorate_config::load(given, &HostFacts::observe());
         let is_reset = loaded.tentative.as_ref().is_some_and(|config| config.cluster_reset);
-        if !is_start || is_reset {
+        if !may_be_start || is_reset {
             return loaded;
         }
         let Some(why) = launcher::missing_network(&loaded, begun.elapsed()) else {
@@ -241,13 +241,13 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         given.options.insert(CLUSTER_RESET_RESTORE_PATH.name, (vec![name], OptionOrigin::CommandLine(flag.to_owned())));
     }
 
-    let is_start = !(args.print_config || args.dry_run || args.rejoin || args.undo_reset.is_some());
-    let LoadedConfig { config, resolved, mut warnings, .. } = load_waiting_for_network(&given, is_start);
+    let may_be_start = !(args.print_config || args.dry_run || args.rejoin || args.undo_reset.is_some());
+    let LoadedConfig { config, resolved, mut warnings, .. } = load_waiting_for_network(&given, may_be_start);
     let config = config?;
     configure_process(&config);
 
-    let is_reset = config.cluster_reset || args.undo_reset.is_some() || args.rejoin;
-    if is_reset {
+    let is_recovery = config.cluster_reset || args.undo_reset.is_some() || args.rejoin;
+    if is_recovery {
         keyring::configure(&config);
     } else {
         keyring::configure_server(&config);
@@ -257,22 +257,22 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         print_warnings(&config, &warnings);
         return print_config(&resolved, &config);
     }
-    if !is_reset && args.has_reset_flags() {
+    if !is_recovery && args.has_reset_flags() {
         return Err(reset::FlagsRequireReset.into());
     }
-    if !is_reset && args.dry_run {
+    if !is_recovery && args.dry_run {
         print_warnings(&config, &warnings);
         return check_start(&config);
     }
 
-    if is_reset {
+    if is_recovery {
         check_service_settings(&given, &config)?;
         warnings.retain(|warning| warning.kind != ProblemKind::ServiceEnvironment);
     }
 
     // A running server can carry out the recovery itself.
-    let request = args.recovery_request(&config, is_reset);
-    if (is_reset || config.new_cluster) && recovery_host::accepts_requests(&config.data()) {
+    let request = args.recovery_request(&config, is_recovery);
+    if (is_recovery || config.new_cluster) && recovery_host::accepts_requests(&config.data()) {
         if args.yes {
             let access = recovery_host::backup_access(&config, &given);
             let bump_revision = config.revision_bump();
@@ -281,7 +281,7 @@ pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode,
         check_lock_is_free(&config, &request)?;
     }
 
-    if is_reset {
+    if is_recovery {
         let options = RecoveryOptions::of_request(&request, RecoveryProcess::Command);
         return reset::recover_and_report(&config, &warnings, &options);
     }

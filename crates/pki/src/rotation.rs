@@ -501,8 +501,8 @@ mod tests {
             let is_cross_signed = *to == "generated" && *from != "limited";
             assert_eq!(is_vouched_for, is_below_old || is_cross_signed || from == to, "{case}");
 
-            let steps: [fn(&DataDir) -> Result<bool, PkiError>; 3] =
-                [trust, |data| sign(data).map(|()| true), drop_old];
+            type Step = fn(&DataDir) -> Result<bool, PkiError>;
+            let steps: [Step; 3] = [trust, |data| sign(data).map(|()| true), drop_old];
             for (step, data) in steps.iter().flat_map(|step| [(step, first), (step, second)]) {
                 step(data).unwrap();
                 ensure(data, CaSource::MustExist);

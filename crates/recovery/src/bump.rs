@@ -24,7 +24,7 @@ impl RecoveryOperation<'_> {
         revision: i64,
         notes: &mut Vec<String>,
     ) -> Result<RevisionBump, AppError> {
-        let known = revision.max(self.above.unwrap_or_else(|| revision_in_use(self.data)));
+        let known = revision.max(self.revision_to_exceed.unwrap_or_else(|| revision_in_use(self.data)));
         let configured = self.config.revision_bump();
         let now = clock::now();
 

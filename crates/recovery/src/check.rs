@@ -177,7 +177,7 @@ impl RecoveryOperation<'_> {
             DataState::Absent | DataState::NeverInitialized => {
                 let etcd = self.data.etcd();
                 let invocation = Box::new(self.config.invocation.clone());
-                let newest = self.newest.clone().map(Box::new);
+                let newest = self.suggested_snapshot.clone().map(Box::new);
                 let others = before.map(reset_check::other_nodes).unwrap_or_default();
                 return Err(ResetError::NoData { etcd, invocation, newest, others }.into());
             }
@@ -185,7 +185,7 @@ impl RecoveryOperation<'_> {
         }
 
         if let Some(last) = before.and_then(|cluster| cluster.etcd_version) {
-            let program = self.source.as_ref().unwrap_or(&self.program);
+            let program = self.previous_program.as_ref().unwrap_or(&self.program);
             etcd_version::check(last, program.version, &DataVersionFacts::default())?;
         }
         Ok(())

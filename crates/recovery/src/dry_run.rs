@@ -1,6 +1,7 @@
 //! Implements `--dry-run`, which reports what a reset, restore, migration or undo would do without changing anything.
 //!
 //! It makes the same [checks](crate::check) as a real run, and then inspects the source instead of building from it.
+//! An undo has its own plan, which both runs share. A reset of data that etcd may be writing to can only be outlined.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -36,6 +36,7 @@ use quorate_snapshot::protection::keyring::BackupKeys;
 
 use crate::ca_recovery;
 use crate::database_cas::DatabaseCas;
+use crate::journal::OperationKind;
 use crate::operation::RecoveryOperation;
 use crate::report::RecoveryReport;
 use crate::source::SourceSnapshot;
@@ -189,10 +190,11 @@ impl RecoveryOperation<'_> {
             }
             IdentityDecision::New => {
                 if !self.is_first_import() {
-                    let act = if self.options.action.is_import() { "import" } else { "restore" };
+                    let act = report.kind.map_or("restore", OperationKind::word);
+                    let act = if self.options.action.is_import() { "import" } else { act };
                     let is_planned = self.options.dry_run;
                     report.notes.push(if is_planned {
-                        planned_new_cas_note(act, sealed)
+                        planned_new_cas_note(act, sealed, has_data(data) && report.members_before > 1)
                     } else {
                         new_cas_note(data, sealed, is_provisional)
                     });
@@ -396,14 +398,16 @@ pub fn different_cas_warning(data: &DataDir, seal: &SealedCaBundle) -> Option<St
 }
 
 /// Returns the message for a dry run of a restore that would create new CAs.
-fn planned_new_cas_note(act: &str, sealed: SealedCas) -> String {
+fn planned_new_cas_note(act: &str, sealed: SealedCas, has_other_servers: bool) -> String {
+    // Only the real run asks the other servers for their CAs.
+    let unless = if has_other_servers { ", unless another server provides the CAs" } else { "" };
     let advice = match sealed {
         SealedCas::Closed => ". To keep the CAs in the snapshot, set token or token-file to the old cluster's token",
         _ => "",
     };
     format!(
         "this server has no certificates, so the {act} would create new CAs, and every client would need a new \
-         certificate{advice}"
+         certificate{unless}{advice}"
     )
 }
 

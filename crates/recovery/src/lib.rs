@@ -4,8 +4,9 @@
 //! The new data comes from a snapshot, from the server's own data, or from retired data. `quorate_plan::restore` makes
 //! the decisions.
 //!
-//! [`offline::recover`] is the entry point for every operation on a server whose etcd is stopped. A restore of all servers
-//! is coordinated by `quorate-services`, and uses the same steps together with the [`vote`] record.
+//! [`offline::recover`] is the entry point for every operation on one server, whose etcd must be stopped unless it is a
+//! dry run. A restore of all servers is coordinated by `quorate-services`, and uses the same steps together with the
+//! [`vote`] record.
 //!
 //! `operation` runs these steps, and records each of them in the `journal`:
 //!

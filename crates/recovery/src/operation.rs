@@ -61,15 +61,15 @@ pub struct RecoveryOperation<'a> {
     /// The program that runs on the new data.
     pub program: IsolatedProgram,
     /// The program that applies the WAL of the data in use, if it differs from `program`.
-    pub source: Option<IsolatedProgram>,
+    pub previous_program: Option<IsolatedProgram>,
     pub control: &'a JobControl,
     pub options: &'a RecoveryOptions,
     /// The ID of the restore of all servers that this operation belongs to, if any.
-    pub id: Option<String>,
+    pub restore_all_id: Option<String>,
     /// The revision that restored data must exceed. If it is `None`, the revision of the data in use applies.
-    pub above: Option<i64>,
+    pub revision_to_exceed: Option<i64>,
     /// The snapshot to suggest if there turns out to be no data to reset.
-    pub newest: Option<KnownSnapshot>,
+    pub suggested_snapshot: Option<KnownSnapshot>,
     /// The lineage from the snapshot's manifest, if this node took the snapshot. The restored server inherits it.
     pub lineage: Vec<MemberIdentity>,
     pub input: SnapshotInput,
@@ -179,7 +179,7 @@ impl RecoveryOperation<'_> {
     /// Records the prepared operation, so that the next start can finish it or roll it back.
     fn write_journal(&mut self, mut prepared: PreparedData) -> Result<PreparedData, AppError> {
         self.replaced = self.data.open_member()?.map(|member| member.id()).transpose()?;
-        prepared.journal.operation.clone_from(&self.id);
+        prepared.journal.operation.clone_from(&self.restore_all_id);
 
         self.note_origin(&prepared)?;
         prepared.journal.write(self.data)?;
@@ -215,7 +215,7 @@ impl RecoveryOperation<'_> {
             reason,
             parent: self.provenance.point.clone(),
             source_end: self.provenance.history_end.clone(),
-            built_ms: self.id.is_none().then(|| clock::unix_millis(clock::now())),
+            built_ms: self.restore_all_id.is_none().then(|| clock::unix_millis(clock::now())),
         };
         let before = journal.before.as_ref().map(|before| before.cluster_id.as_str());
         served::update(self.data, |served| served.note_origin(origin, before, report.revision.map(|(kept, _)| kept)))?;
@@ -263,7 +263,8 @@ impl RecoveryOperation<'_> {
                 return Err(IsolatedEtcdError::Cancelled.into());
             }
 
-            if self.id.is_none() {
+            // On a single server, the next start commits the operation if the process dies after this write.
+            if self.restore_all_id.is_none() {
                 prepared.journal.end_life(None);
             }
             prepared.journal.phase = JournalPhase::Verified;

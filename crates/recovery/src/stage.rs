@@ -332,7 +332,8 @@ impl RecoveryOperation<'_> {
             is_gentle: false,
         };
         tracing::info!("replaying this member's write-ahead log on a copy of the data");
-        replay::run(&isolated_etcd, self.source.as_ref().unwrap_or(&self.program), bytes, self.control).await?;
+        replay::run(&isolated_etcd, self.previous_program.as_ref().unwrap_or(&self.program), bytes, self.control)
+            .await?;
 
         let built = work.dir.make_dir(StageDir::BUILT, PRIVATE_DIR_MODE)?;
         build::take_database(&work.enter(&[REPLAY_DIR])?, &built)?;

@@ -1,5 +1,5 @@
-//! Finds the data that a restore on a stopped server brings in, and hands it to the operation. A dry run and a real run
-//! take the same path, and only differ in where they keep a download.
+//! Finds the data that a restore on a stopped server brings in, and hands it to the operation. A dry run downloads into a
+//! temporary directory, and can keep the backup for the real run that follows.
 
 use quorate_base::datadir::DataDir;
 use quorate_base::durable;
@@ -158,8 +158,11 @@ impl RestoredBackup {
             staged
         } else {
             let mut fetched = Box::pin(self.resolved.fetch(&options, scratch)).await?;
-            // A dry run must make the same choice as the real run, because it affects the space that is needed.
-            let input = SnapshotInput::of(&mut fetched, !operation.options.intent.is_planned());
+
+            // `--cluster-reset` leaves a download unchanged for another attempt, and other restores may turn it into
+            // the new database. A dry run must choose likewise, because that affects the space that is needed.
+            let keeps_download = !operation.options.intent.is_planned();
+            let input = SnapshotInput::of(&mut fetched, keeps_download);
             (fetched, input)
         };
 

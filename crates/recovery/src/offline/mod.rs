@@ -1,7 +1,7 @@
 //! Runs the recovery commands of `quorate server`: `--cluster-reset` with or without a snapshot, `--undo-reset`,
 //! `--rejoin`, datastore migration, and the import from kine.
 //!
-//! Callers use [`recover`], and `recover_stopped_server` lists the steps in order. They lock the data directory, so the
+//! Callers use [`recover`], and `recover_this_server` lists the steps in order. They lock the data directory, so the
 //! caller must not hold that lock. They neither print nor handle signals, which lets both the command line and a server
 //! call them. `input` finds the snapshot, `peers` coordinates with the other servers, and `crate::operation` changes
 //! the data. [`assess`] collects the facts from which `quorate restore` chooses one of these operations.
@@ -143,7 +143,7 @@ pub fn recover<'a>(
                 options.replaces_unused |= first_start::is_unused(data, !lock::is_taken(data));
                 options.lacked_cas = identity::local_cas(data) == LocalCas::Missing;
             }
-            tokio::runtime::Handle::current().block_on(recover_stopped_server(&config, &options, &control))
+            tokio::runtime::Handle::current().block_on(recover_this_server(&config, &options, &control))
         });
         done.await.map_err(std::io::Error::from).map_err(system_error("run the operation"))?
     })
@@ -187,7 +187,7 @@ pub async fn recover_as_requested(
 }
 
 /// Takes all steps of an operation, or of its dry run.
-async fn recover_stopped_server(
+async fn recover_this_server(
     config: &Config,
     options: &RecoveryOptions,
     control: &JobControl,
@@ -229,18 +229,18 @@ async fn recover_stopped_server(
         config,
         data,
         program,
-        source: previous_program,
+        previous_program,
         control,
         options,
-        id: None,
-        newest: snapshot_to_suggest(config, data, kind).await?,
+        restore_all_id: None,
+        suggested_snapshot: snapshot_to_suggest(config, data, kind).await?,
         lineage: Vec::new(),
         seal: None,
         provenance: Provenance::default(),
         database_cas: DatabaseCas::NotNeeded,
         warnings: Vec::new(),
         replaced: None,
-        above: None,
+        revision_to_exceed: None,
         installed: Some(binary),
     };
 
@@ -254,7 +254,7 @@ async fn recover_stopped_server(
 
     let peers = Box::pin(check_other_servers(&mut operation, kind)).await?;
 
-    // Each of these branches starts with `RecoveryOperation::check`.
+    // Unless this is an undo, the dry run and the real run both start with `RecoveryOperation::check`.
     let mut report = if options.dry_run {
         Box::pin(source.dry_run(&mut operation, kind)).await?
     } else if target_datastore_after(config, data, options)?.is_shared() {

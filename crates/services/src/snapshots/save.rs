@@ -119,7 +119,7 @@ pub async fn save_snapshot(
     let service = service.clone();
     // Use a separate task, so that the save can clean up even if the client disconnects.
     let taken = tokio::spawn(async move {
-        let done = save_exclusive(&service, command, job).await;
+        let done = save_and_record_outcome(&service, command, job).await;
         drop(turn);
         done
     });
@@ -141,7 +141,7 @@ pub(super) async fn save_in_background(
         return Ok(None);
     }
 
-    match Box::pin(save_exclusive(service, command, job.clone())).await {
+    match Box::pin(save_and_record_outcome(service, command, job.clone())).await {
         Err(failure) if job.is_cancelled() && failure.code() != ErrorCode::SnapshotTimeout => Ok(None),
         saved => saved.map(Some),
     }
@@ -158,7 +158,7 @@ pub(super) async fn save_archive_base(
     let Some(_turn) = service.lock.acquire_in_background(&job) else { return Ok(None) };
     let command = SaveCommand::automatic(ARCHIVE_BASE.parse().unwrap_or_default(), ARCHIVE_BASE);
     let command = SaveCommand { dir: Some(dir), packing: Some(Compression::Zstd), ..command };
-    let mut saving = Box::pin(save_to_directory(service, command, &job));
+    let mut saving = Box::pin(save_unless_directory_hangs(service, command, &job));
     let saved = tokio::select! {
         saved = &mut saving => saved,
         () = cancelled => {
@@ -174,7 +174,7 @@ pub(super) async fn save_archive_base(
 
 /// Runs a save while the caller holds the database lock. Cancels it on a timeout or shutdown, and records the result in
 /// the log, metrics and history.
-async fn save_exclusive(
+async fn save_and_record_outcome(
     service: &SnapshotService,
     command: SaveCommand,
     job: JobControl,
@@ -189,7 +189,7 @@ async fn save_exclusive(
     let interruption = if is_background { "another operation needs the database" } else { "client disconnected" };
 
     let (done, is_late) = {
-        let mut saving = std::pin::pin!(save_to_directory(service, command, &job));
+        let mut saving = std::pin::pin!(save_unless_directory_hangs(service, command, &job));
         let mut why = None;
         let late = tokio::time::sleep(limit.unwrap_or(Duration::MAX / 4));
         let mut late = std::pin::pin!(late);
@@ -252,7 +252,7 @@ async fn save_exclusive(
 }
 
 /// Saves a snapshot, and abandons it if its directory stops responding, because it would block defragmentations.
-async fn save_to_directory(
+async fn save_unless_directory_hangs(
     service: &SnapshotService,
     command: SaveCommand,
     job: &JobControl,
@@ -268,7 +268,7 @@ async fn save_to_directory(
         }
     };
     tokio::select! {
-        saved = Box::pin(write_snapshot(service, command, job)) => saved,
+        saved = Box::pin(build_request_and_save(service, command, job)) => saved,
         failure = hangs => failure,
     }
 }
@@ -289,7 +289,7 @@ async fn on_own_thread<F: Future<Output = Result<Manifest, AppError>>>(
     saving.await?
 }
 
-async fn write_snapshot(
+async fn build_request_and_save(
     service: &SnapshotService,
     command: SaveCommand,
     job: &JobControl,
@@ -319,7 +319,7 @@ async fn write_snapshot(
         seal: if external.is_some() { None } else { token::seal_for_snapshot(&service.context).await },
         external: None,
         timeline: super::timelines::for_snapshot(service),
-        live: (external.is_none() && uses_direct_copy(service)).then(|| pinned_database(service)),
+        live: (external.is_none() && uses_direct_copy(service)).then(|| live_source(service)),
         last_named: service.last_named.load(Ordering::Relaxed),
         job: job.clone(),
     };
@@ -330,7 +330,7 @@ async fn write_snapshot(
             let save = async move |request| quorate_snapshot::external::save(&external.etcd, request, progress).await;
             on_own_thread(&request, save).await?
         }
-        None => Box::pin(save_from_child(service, &request)).await?,
+        None => Box::pin(save_from_local_etcd(service, &request)).await?,
     };
 
     service.archive.note_snapshot(&manifest.name);
@@ -350,7 +350,7 @@ async fn write_snapshot(
     Ok(SavedSnapshotFile { manifest, path })
 }
 
-async fn save_from_child(service: &SnapshotService, request: &SaveRequest) -> Result<Manifest, AppError> {
+async fn save_from_local_etcd(service: &SnapshotService, request: &SaveRequest) -> Result<Manifest, AppError> {
     crate::reclaim_readiness::wait_for_compaction(&service.context, &service.lock, &request.job).await;
     let (mut client, facts) = match connect_to_source(service).await {
         Err(ServerSnapshotError::NotReady(_) | ServerSnapshotError::Client(_))
@@ -421,7 +421,7 @@ fn uses_direct_copy(service: &SnapshotService) -> bool {
 }
 
 /// Describes the running etcd's database file as the source of a direct copy.
-fn pinned_database(service: &SnapshotService) -> LiveSource {
+fn live_source(service: &SnapshotService) -> LiveSource {
     let child = service.context.child.clone();
     let generation = child.borrow().generation;
     LiveSource {

@@ -167,7 +167,7 @@ async fn try_direct_copy(
     expected: u64,
     progress: &mut impl FnMut(u64, u64),
 ) -> Result<Option<UnfinishedSnapshot>, SaveError> {
-    let fail = |why: AppError| {
+    let fall_back_to_stream = |why: AppError| {
         tracing::warn!(
             event = "snapshot-streamed",
             because = %why.to_report(),
@@ -179,7 +179,7 @@ async fn try_direct_copy(
     let (raw, mut sink) = open_outputs(request, false)?;
     let mut held = match PinnedDatabase::pin(client, &source.data).await {
         Ok(held) => held,
-        Err(why) => return fail(why.into()),
+        Err(why) => return fall_back_to_stream(why.into()),
     };
     let pin = held.take_pin();
 
@@ -211,8 +211,8 @@ async fn try_direct_copy(
         // Falling back to the stream would not help with a write error or a cancellation.
         Err(CopyError::Write(error)) => Err(error.into()),
         Err(CopyError::Cancelled) => Err(SaveError::Cancelled),
-        Ok(_) => fail(CopyError::EtcdRestarted.into()),
-        Err(why) => fail(why.into()),
+        Ok(_) => fall_back_to_stream(CopyError::EtcdRestarted.into()),
+        Err(why) => fall_back_to_stream(why.into()),
     }
 }
 

@@ -28,9 +28,12 @@ const MAX_CLOCK_AHEAD_SECONDS: u64 = 60;
 /// that is still free.
 pub(super) fn publish(request: &ProtectedRequest, draft: PendingFile, begun: SystemTime) -> Result<PathBuf, SaveError> {
     step(request, "named", draft.path())?;
-    let now = clock::unix_seconds(begun);
-    let mut second =
-        if request.last_named < now + MAX_CLOCK_AHEAD_SECONDS { now.max(request.last_named + 1) } else { now };
+
+    // Use a later second than the previous snapshot, whose name may still exist in the bucket.
+    let started = clock::unix_seconds(begun);
+    let is_last_plausible = request.last_named < started + MAX_CLOCK_AHEAD_SECONDS;
+    let mut second = if is_last_plausible { started.max(request.last_named + 1) } else { started };
+
     let mut draft = draft;
     loop {
         let path_for = |packing, is_encrypted| {
