@@ -1,5 +1,5 @@
-//! Finds the data that a restore on a stopped server brings in, and hands it to the operation. A dry run downloads into a
-//! temporary directory, and can keep the backup for the real run that follows.
+//! Finds the data that a restore on a stopped server brings in, and hands it to the operation. A dry run downloads into
+//! a temporary directory, and can keep the backup for the real run that follows.
 
 use quorate_base::datadir::DataDir;
 use quorate_base::durable;
