@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use quorate_plan::cluster_record::ClusterRecord;
+
 use super::*;
 use crate::kit::TOKEN;
 
@@ -67,6 +69,11 @@ fn mistakes_are_refused_while_the_previous_service_still_has_the_data() {
     plain.adopt(2, &["--dry-run"]).succeeds();
 
     // The other members have a quorum, although no launcher says so.
+    eventually("both members in the cluster record", || {
+        let record = fs::read(plain.servers[0].server_dir().join("cluster.json")).unwrap();
+        let record: ClusterRecord = serde_json::from_slice(&record).unwrap();
+        (record.unmanaged_servers().count() == 2).then_some(())
+    });
     plain.servers[0].stop();
     plain.servers[0].run_server_with(&["--cluster-reset"]).fails(ErrorCode::MemberUnmanaged, &["old2", "old3"]);
     plain.servers[0].quorate(&["restore", "--yes"]).fails(ErrorCode::MemberUnmanaged, &["old2", "old3"]);

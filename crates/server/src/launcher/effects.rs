@@ -74,6 +74,8 @@ pub(crate) enum EffectOutcome {
 pub(crate) struct EffectRunner {
     running: JoinSet<EffectOutcome>,
     is_recording: bool,
+    /// The IDs of the members that the last update of the cluster record has marked as unmanaged.
+    recorded_unmanaged: Vec<String>,
     /// The record to write once the current write has finished.
     next_record: Option<Box<(RecordInput, MemberHealth)>>,
     /// The data directory and the `etcd-old-retention` value for the cleanup that runs after the next update of the
@@ -270,10 +272,16 @@ impl EffectRunner {
         });
     }
 
+    /// Checks whether the cluster record marks other members as unmanaged than the server now knows of.
+    pub(crate) fn has_unrecorded_members(&self, state: &ServerState) -> bool {
+        !state.context.directory.unmanaged().keys().eq(&self.recorded_unmanaged)
+    }
+
     /// Updates the cluster record with what the healthy member reports.
     pub(crate) fn update_cluster_record(&mut self, state: &ServerState, facts: MemberHealth) {
         let mut input = state.context.record_input();
         input.applied = state.view.applied();
+        self.recorded_unmanaged.clone_from(&input.unmanaged);
         if let Some(own) = state.cluster.control_url() {
             input.control_urls.insert(facts.member_id.clone(), own.to_string());
         }
