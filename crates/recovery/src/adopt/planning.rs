@@ -129,7 +129,6 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         kept.settings.extend(program_setting);
         let (config_lines, config) = options::complete(&request.given, &base, &kept.settings)?;
         trust::check(&bundle, &config)?;
-        kept.warnings.extend(trust::warnings(&bundle));
         kept.warnings.extend(options::check_access(&config, &kept.settings, is_auth_enabled)?);
         kept.warnings.push(members::restart_warning(listed.len(), &running.service()));
         kept.warnings.extend(options::weak_token_warning(&password, &running));
@@ -138,6 +137,7 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
             let message = "`quorate adopt --undo` cannot give back one of two members whose peers use plain HTTP";
             kept.warnings.push(AdoptionWarning::new(WarningKind::NoUndo, message));
         }
+        kept.warnings.extend(trust::warnings(&bundle));
         check_etcd_starts(&config, &program).await?;
 
         let trial = create_trial_dir(&config, &bundle)?;
