@@ -73,13 +73,13 @@ fn debug_can_be_switched_on_and_off() {
     );
     node.signal_child(Signal::SIGKILL);
     node.wait_log("DEBUG ");
-    assert!(lines_of(&log, "setting-pending").iter().any(|line| line.ends_with("key=etcd-log-level")), "{log}");
+    assert!(lines_of(&log, "setting-pending").is_empty(), "{log}");
     let cmdline = |node: &Node| fs::read_to_string(format!("/proc/{}/cmdline", node.child_pid().unwrap())).unwrap();
     eventually("another etcd", || (node.status().code == Some(0)).then_some(()));
     assert!(cmdline(&node).contains("--log-level=info"));
     node.stop();
     node.start_ready();
-    assert!(cmdline(&node).contains("--log-level=debug"));
+    assert!(cmdline(&node).contains("--log-level=info"), "etcd would log values at the level debug");
     node.stop();
 }
 

@@ -67,7 +67,10 @@ fn it_owns_its_data_and_reads_nothing_else() {
     readable.sort();
     let expected =
         ["peer-ca.crt", "peer-server-client.crt", "peer-server-client.key", "server-ca.crt", "server-client.crt"];
-    assert_eq!(readable, [&expected[..], &["server-client.key"]].concat());
+    assert_eq!(
+        readable,
+        [&expected[..], &["server-client.key", "trusted-peer-ca.crt", "trusted-server-ca.crt"]].concat()
+    );
 
     // A renewal while running keeps it readable.
     let certificate = node.server_dir().join("tls/etcd/server-client.crt");

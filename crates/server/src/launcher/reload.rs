@@ -186,13 +186,6 @@ impl ConfigReloader {
         self.logging.set(config.log_format, config.debug);
 
         self.pending_restart = changes.iter().filter(|change| !change.is_live).map(|change| change.key).collect();
-        if changes.iter().any(|change| change.key == "debug") {
-            tracing::info!(
-                event = "setting-pending",
-                key = "etcd-log-level",
-                "etcd's log level will change when quorate is restarted"
-            );
-        }
 
         match (changes.len(), self.pending_restart.as_slice()) {
             (0, _) if !has_new_keys => "reloaded: nothing has changed".into(),
