@@ -186,7 +186,7 @@ fn with_s3_only_nothing_stays_here_and_a_restart_misses_no_slot() {
     node.start_ready();
     let item = save(&node, &[]);
     let table = node.quorate(&["etcd-snapshot", "ls"]);
-    assert!(table.succeeds().lines().nth(1).unwrap().ends_with(" s3"), "{}", table.out);
+    assert!(table.succeeds().lines().nth(1).unwrap().ends_with(" s3://backups/prod/"), "{}", table.out);
     assert_eq!(list(&node, &["--local"]), Vec::<Value>::new());
     assert_eq!(list(&node, &["--s3"]).len(), 1);
     assert_eq!(node.status_json()["snapshots"]["last_good"]["name"], item["name"]);
