@@ -143,6 +143,21 @@ fn assert_other_settings_are_noticed(machine: &Machine) {
     assert!(!accepted.err.contains(OVERRIDE), "{}", accepted.err);
     machine.write(DEFAULTS, "QUORATE_DATA_DIR=/var/lib/quorate\n");
 
+    // A value that only systemd can expand may name any directory.
+    for flags in ["--data-dir /var/lib/quorate%m", "--config /etc/quorate/%H.yaml"] {
+        machine.write(DEFAULTS, "");
+        machine.write(OVERRIDE, &command(flags));
+        machine.run(reset).fails(ErrorCode::InvalidConfiguration, &[OVERRIDE, "--data-dir"]);
+    }
+    machine.write(DEFAULTS, "QUORATE_DATA_DIR=/var/lib/quorate\n");
+
+    // A wrapper script is only refused if it names another directory.
+    machine.write(OVERRIDE, "[Service]\nExecStart=\nExecStart=/srv/start\n");
+    machine.write("/srv/start", "#!/bin/sh\nexec quorate server --data-dir /srv/x\n");
+    machine.run(reset).fails(ErrorCode::InvalidConfiguration, &[OVERRIDE, "/srv/x"]);
+    machine.write("/srv/start", "#!/bin/sh\nexec quorate server\n");
+    machine.run(reset).exits(0, &["/srv/start"]);
+
     // A further environment file overrides the usual files. With another configuration, that is only a warning.
     machine.write("/srv/more.env", "QUORATE_DATA_DIR=/srv/x\n");
     machine.write(OVERRIDE, "[Service]\nEnvironmentFile=/srv/more.env\n");

@@ -1,13 +1,14 @@
 //! Gives a command the settings that the systemd service gets from its environment files.
 //!
 //! [`with_environment`] adds the variables in those files to this process, below its own variables. It never applies a
-//! one-time operation. `environment_file` parses a file, `unit` looks for settings that only systemd applies, and
-//! `recovery_check` compares both with what a reset or restore is about to use.
+//! one-time operation. `environment_file` parses a file, `unit` and `wrapper` look for settings that only the service
+//! gets, and `recovery_check` compares them with what a reset or restore is about to use.
 
 mod environment_file;
 mod recovery_check;
 mod unit;
 mod unit_syntax;
+mod wrapper;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -36,7 +36,7 @@ pub fn check_recovery(given: &RawOptions, config: &Config) -> Result<Vec<ConfigP
             config.data_dir.display()
         );
         let problem = ConfigProblem::new(dir.origin, message);
-        if given.is_for_service && !may_expand_to(&dir.path, &config.data_dir) {
+        if given.is_for_service {
             return Err(ConfigErrors { problems: vec![problem], check: print_config_command(given) });
         }
         warnings.push(problem);
@@ -48,6 +48,16 @@ pub fn check_recovery(given: &RawOptions, config: &Config) -> Result<Vec<ConfigP
         let is_unusual = |named: &NamedPath| !ENVIRONMENT_FILES.contains(&named.path.as_str());
         let unread = other_config.into_iter().chain(unit.other_environment_files.into_iter().filter(is_unusual));
         warnings.extend(unread.map(|named| ConfigProblem::new(named.origin, message)));
+
+        warnings.extend(service.wrapper.map(|wrapper| {
+            let dir = config.data_dir.display();
+            let message = format!(
+                "this command uses the data directory {dir}, and does not run {}; if that program gives the service \
+                 other settings, pass them as flags",
+                wrapper.path
+            );
+            ConfigProblem::new(wrapper.origin, message)
+        }));
     }
     Ok(warnings)
 }
@@ -61,13 +71,15 @@ fn paths_of_service(unit: &UnitSettings) -> ServicePaths {
     paths
 }
 
-/// Checks whether `in_unit` has a part that only systemd can expand, such as the machine's ID, and could then be `dir`.
-fn may_expand_to(in_unit: &str, dir: &Path) -> bool {
-    in_unit.split_once(['$', '%']).is_some_and(|(known, _)| dir.to_string_lossy().starts_with(known))
-}
-
 /// Returns the data directory that a configuration file selects, or `None` if that file has any problem.
 fn data_dir_in(config: Option<&NamedPath>) -> Option<NamedPath> {
+    // A file whose name only the service can expand may select any directory.
+    if let Some(NamedPath { path, origin }) = config
+        && path.contains(['$', '%', '`'])
+    {
+        return Some(NamedPath { path: format!("that {path} selects"), origin: origin.clone() });
+    }
+
     let file = config.map(|named| (Path::new(WORKING_DIR).join(&named.path), named.origin.clone()));
     let only_file = RawOptions { config: file, ..RawOptions::default() };
 

@@ -8,6 +8,7 @@ use quorate_base::environment::FileVariable;
 use quorate_base::host;
 
 use super::unit_syntax::{expand_command, expand_specifiers, split_words};
+use super::wrapper;
 use crate::options::{CONFIG_VARIABLE, DATA_DIR, WORKING_DIR};
 use crate::problem::OptionOrigin;
 
@@ -35,6 +36,8 @@ pub(super) struct UnitSettings {
 pub(super) struct ServicePaths {
     pub data_dir: Option<NamedPath>,
     pub config: Option<NamedPath>,
+    /// The program in `ExecStart=`, if that line does not run quorate itself. It may pass settings that cannot be seen.
+    pub wrapper: Option<NamedPath>,
 }
 
 /// A path as it was written, and the line that has it.
@@ -136,18 +139,32 @@ impl UnitSettings {
             }
             None => self.variables.get(name).cloned(),
         };
-        let flag = |names: &[&str]| {
-            let (words, origin) = self.command.as_ref()?;
-            let arguments = expand_command(words, |name| variable(name).map(|named| named.path));
-            // The words before quorate's name belong to a wrapper, such as `ionice -c2`.
-            let start = arguments.iter().position(|word| Path::new(word).ends_with("quorate")).unwrap_or(0);
-            Some(NamedPath { path: flag_value(&arguments[start..], names)?.to_owned(), origin: origin.clone() })
+        let value = |name: &str| variable(name).map(|named| named.path);
+
+        let mut words = self.command.as_ref().map(|(words, _)| expand_command(words, value)).unwrap_or_default();
+        let named = |path: &str| Some(NamedPath { path: path.to_owned(), origin: self.command.as_ref()?.1.clone() });
+        let is_quorate = |word: &String| Path::new(word).ends_with("quorate");
+
+        let mut wrapper = None;
+        if !words.iter().any(is_quorate) {
+            wrapper = words.first().and_then(|program| named(program));
+            words = wrapper::inline_scripts(&words, &value);
+        }
+
+        // The words before quorate's own belong to a wrapper, such as `ionice -c2`.
+        let is_command = |word: &String| is_quorate(word) || word == "server";
+        let start = words.iter().position(is_command);
+        let arguments = &words[start.unwrap_or(0)..];
+        let setting = |flags: &[&str], name: &str| {
+            let assigned = || words.iter().rev().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+            let found = flag_value(arguments, flags).or_else(assigned).and_then(named).or_else(|| variable(name));
+            found.filter(|named| !named.path.is_empty())
         };
 
-        let is_set = |named: &NamedPath| !named.path.is_empty();
         ServicePaths {
-            data_dir: flag(&["--data-dir", "-d"]).or_else(|| variable(&DATA_DIR.variable())).filter(is_set),
-            config: flag(&["--config", "-c"]).or_else(|| variable(CONFIG_VARIABLE)).filter(is_set),
+            data_dir: setting(&["--data-dir", "-d"], &DATA_DIR.variable()),
+            config: setting(&["--config", "-c"], CONFIG_VARIABLE),
+            wrapper,
         }
     }
 }
@@ -198,6 +215,9 @@ mod tests {
             ("Environment=QUORATE_DATA_DIR=/srv/x\nEnvironment=", None),
             ("ExecStart=/usr/bin/env bash -l -c 'cd /; exec quorate server -d /srv/x'", Some("/srv/x")),
             ("ExecStart=/usr/bin/wrapper -d /tmp /usr/bin/quorate server", None),
+            ("ExecStart=/usr/bin/env QUORATE_DATA_DIR=/srv/x quorate server", Some("/srv/x")),
+            ("ExecStart=/opt/none/wrapper server --data-dir /srv/x", Some("/srv/x")),
+            ("ExecStart=/opt/none/wrapper --data-dir /srv/x", Some("/srv/x")),
             ("# Environment=QUORATE_DATA_DIR=/srv/x", None),
             ("ExecStartPre=/usr/bin/install -d /srv/x", None),
             ("RequiresMountsFor=/srv/x", None),
@@ -205,6 +225,31 @@ mod tests {
             let in_file = FileVariable { value: "--data-dir /srv/file".into(), path: "server.env".into(), line: 1 };
             let paths = read(text).paths(&[("IN_FILE".to_owned(), in_file)].into());
             assert_eq!(paths.data_dir.map(|dir| dir.path).as_deref(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn data_directory_is_found_in_a_wrapper_script() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = dir.path().join("start");
+        let sourced = dir.path().join("settings");
+        std::fs::write(&sourced, "export QUORATE_DATA_DIR=/srv/sourced\n").unwrap();
+
+        for (body, expected) in [
+            ("exec /usr/bin/quorate server --data-dir /srv/x \"$@\"", Some("/srv/x")),
+            ("# Don't use -d /srv/old\r\nexec quorate server \\\r\n  -d /srv/x\r\n", Some("/srv/x")),
+            ("DIR=/srv/x\nexec quorate server -d \"$DIR\"", Some("/srv/x")),
+            ("exec quorate server -d /srv/$(hostname)", Some("/srv/$(hostname)")),
+            ("export QUORATE_DATA_DIR=/srv/x\nexec quorate server", Some("/srv/x")),
+            (&format!(". {}\nexec quorate server", sourced.display()), Some("/srv/sourced")),
+            (&format!(". {}\nexec quorate server", script.display()), None),
+            ("install -d /run/secrets\nexec quorate server", None),
+            ("[ -d /var/lib/quorate ] || install -d /run/quorate\nquorate server\nrm -d /run/secrets", None),
+        ] {
+            std::fs::write(&script, format!("#!/bin/sh\n{body}\n")).unwrap();
+            let paths = read(&format!("ExecStart={}", script.display())).paths(&BTreeMap::new());
+            assert_eq!(paths.data_dir.map(|dir| dir.path).as_deref(), expected, "{body}");
+            assert!(paths.wrapper.is_some(), "{body}");
         }
     }
 }

@@ -71,7 +71,7 @@ pub(super) fn expand_command(words: &[String], variable: impl Fn(&str) -> Option
 }
 
 /// Replaces `${NAME}` and `$NAME` in `text`.
-fn expand_variables(text: &str, variable: impl Fn(&str) -> Option<String>) -> String {
+pub(super) fn expand_variables(text: &str, variable: impl Fn(&str) -> Option<String>) -> String {
     let mut expanded = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
