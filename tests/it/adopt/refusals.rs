@@ -59,8 +59,9 @@ fn mistakes_are_refused_while_the_previous_service_still_has_the_data() {
     // A plain member that is added again has no mark.
     plain.wait_serving(1);
     let (id, url) = (layouts::member_id(&plain, "old3"), plain.flags[2]["initial-advertise-peer-urls"].clone());
+    // Only quorate corrects an etcd that regards a restarted peer as inactive, which blocks changes of the members.
     for change in [&["member", "remove", &id][..], &["member", "add", "old3", "--peer-urls", &url]] {
-        eventually("etcd to accept the change", || (plain.etcdctl(&[1], change).code == Some(0)).then_some(()));
+        eventually("etcd to accept the change", || (plain.etcdctl(&[0], change).code == Some(0)).then_some(()));
     }
     fs::remove_dir_all(plain.data_dir(2).join("member")).unwrap();
     plain.flags[2].insert("initial-cluster-state".into(), "existing".into());

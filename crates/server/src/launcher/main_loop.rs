@@ -190,14 +190,15 @@ impl Launcher {
                 }
                 _ = assessment.tick() => {
                     self.problems.update(&condition::assess_now(&self.state), &self.state.context.events);
-                    // A member that was added by hand is only recognized after the last change in etcd's health, and a
-                    // reset relies on the record to find it.
-                    if self.effects.has_unrecorded_members(&self.state) {
-                        self.record_cluster();
-                    }
                     self.return_to_address()
                 }
             };
+
+            // A member that was added by hand is only recognized after the last change in etcd's health, and a reset
+            // relies on the record to find it. This therefore also runs when a shutdown begins.
+            if self.effects.has_unrecorded_members(&self.state) {
+                self.record_cluster();
+            }
 
             if self.perform_shutdown_action(action) {
                 break;
