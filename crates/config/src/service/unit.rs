@@ -36,7 +36,7 @@ pub(super) struct UnitSettings {
 pub(super) struct ServicePaths {
     pub data_dir: Option<NamedPath>,
     pub config: Option<NamedPath>,
-    /// The program in `ExecStart=`, if that line does not run quorate itself. It may pass settings that cannot be seen.
+    /// The program in `ExecStart=`, if that is not quorate itself. It may pass settings that cannot be seen.
     pub wrapper: Option<NamedPath>,
 }
 
@@ -146,14 +146,14 @@ impl UnitSettings {
         let is_quorate = |word: &String| Path::new(word).ends_with("quorate");
 
         let mut wrapper = None;
-        if !words.iter().any(is_quorate) {
-            wrapper = words.first().and_then(|program| named(program));
+        let program = self.command.as_ref().and_then(|(words, _)| words.first());
+        if let Some(program) = program.filter(|program| !is_quorate(program) || wrapper::is_script(program)) {
+            wrapper = named(program);
             words = wrapper::inline_scripts(&words, &value);
         }
 
         // The words before quorate's own belong to a wrapper, such as `ionice -c2`.
-        let is_command = |word: &String| is_quorate(word) || word == "server";
-        let start = words.iter().position(is_command);
+        let start = words.iter().position(|word| word == "server");
         let arguments = &words[start.unwrap_or(0)..];
         let setting = |flags: &[&str], name: &str| {
             let assigned = || words.iter().rev().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn data_directory_is_found_in_a_wrapper_script() {
         let dir = tempfile::tempdir().unwrap();
-        let script = dir.path().join("start");
+        let script = dir.path().join("quorate");
         let sourced = dir.path().join("settings");
         std::fs::write(&sourced, "export QUORATE_DATA_DIR=/srv/sourced\n").unwrap();
 
@@ -247,9 +247,12 @@ mod tests {
             ("[ -d /var/lib/quorate ] || install -d /run/quorate\nquorate server\nrm -d /run/secrets", None),
         ] {
             std::fs::write(&script, format!("#!/bin/sh\n{body}\n")).unwrap();
-            let paths = read(&format!("ExecStart={}", script.display())).paths(&BTreeMap::new());
-            assert_eq!(paths.data_dir.map(|dir| dir.path).as_deref(), expected, "{body}");
-            assert!(paths.wrapper.is_some(), "{body}");
+            for line in ["SCRIPT", "SCRIPT server", "/sbin/runuser -u quorate -- SCRIPT /srv/quorate"] {
+                let line = format!("ExecStart={line}").replace("SCRIPT", script.to_str().unwrap());
+                let paths = read(&line).paths(&BTreeMap::new());
+                assert_eq!(paths.data_dir.map(|dir| dir.path).as_deref(), expected, "{line}: {body}");
+                assert!(paths.wrapper.is_some(), "{line}: {body}");
+            }
         }
     }
 }

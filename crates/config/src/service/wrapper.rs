@@ -2,6 +2,7 @@
 //! and flags that are written out, and it leaves everything else as it was written.
 
 use std::collections::BTreeMap;
+use std::io::Read as _;
 use std::path::Path;
 
 use quorate_base::host;
@@ -27,7 +28,14 @@ pub(super) fn inline_scripts(command: &[String], variable: &dyn Fn(&str) -> Opti
     reader.read_line(command, variable);
 
     let assignments = reader.assigned.iter().map(|(name, value)| format!("{name}={value}"));
-    assignments.chain(reader.server_line).chain(command.iter().skip(1).cloned()).collect()
+    let arguments = command.iter().skip(command.iter().position(|word| word == "server").unwrap_or(1));
+    assignments.chain(reader.server_line).chain(arguments.cloned()).collect()
+}
+
+/// Checks whether the file at `path` begins with `#!`.
+pub(super) fn is_script(path: &str) -> bool {
+    let mut start = [0; 2];
+    host::open_file(Path::new(path)).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"#!"
 }
 
 impl ScriptReader {
@@ -37,30 +45,27 @@ impl ScriptReader {
             self.server_line = words[start..].to_vec();
         }
 
+        // A file that a shell is told to read needs no `#!` line.
         let mut is_sourced = false;
         for word in words {
             if let Some((name, value)) = word.split_once('=')
                 && !name.starts_with('-')
             {
                 self.assigned.insert(name.to_owned(), value.to_owned());
-            } else if word.starts_with('/') {
-                self.read_script(Path::new(word), is_sourced, variable);
+            } else if word.starts_with('/') && (is_sourced || is_script(word)) {
+                self.read_script(Path::new(word), variable);
             }
             is_sourced = word == "." || word == "source" || word.ends_with("sh");
         }
     }
 
-    /// Reads a file if it is a script. Only a file that a shell is told to read needs no `#!` line.
-    fn read_script(&mut self, path: &Path, is_sourced: bool, variable: &dyn Fn(&str) -> Option<String>) {
+    fn read_script(&mut self, path: &Path, variable: &dyn Fn(&str) -> Option<String>) {
         if self.scripts_read >= MAX_SCRIPTS || !path.is_file() {
-            return;
-        }
-        let bytes = host::read_small(path).unwrap_or_default();
-        if !is_sourced && !bytes.starts_with(b"#!") {
             return;
         }
         self.scripts_read += 1;
 
+        let bytes = host::read_small(path).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes).replace("\r\n", "\n").replace("\\\n", " ");
         for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
             let expanded = expand_variables(line, |name| self.assigned.get(name).cloned().or_else(|| variable(name)));
