@@ -223,3 +223,24 @@ fn a_stopping_server_leaves_no_files_of_a_drill() {
     assert!(!etcd.path().exists() && is_tidy(&node));
     assert!(!node.server_dir().join("drill.json").exists(), "it says nothing about the snapshot");
 }
+
+/// Regression test: a server without a good snapshot was taken for a new server, so its drills were skipped.
+#[test]
+fn drill_fails_and_takes_a_snapshot_if_all_snapshots_are_corrupt() {
+    let node = Node::new(&Etcd::usual()).env("QUORATE_TEST_LOOK_MS", "100");
+    let mut node = node.config("etcd-snapshot-schedule-cron: '@every 1000000h'\netcd-snapshot-drill-cron: '@yearly'\n");
+    node.start_ready();
+
+    let damaged = path_of(&save(&node, &[]));
+    let mut bytes = fs::read(&damaged).unwrap();
+    bytes[60] ^= 1;
+    fs::write(&damaged, bytes).unwrap();
+    assert_ne!(node.quorate(&["etcd-snapshot", "verify", damaged.to_str().unwrap()]).code, Some(0));
+    eventually("no good snapshot", || node.status_json()["snapshots"]["last_good"].is_null().then_some(()));
+
+    // The first drill is due one period after this file was written.
+    fs::File::open(node.etcd_dir().join("name")).unwrap().set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
+    node.wait_code(ErrorCode::DrillFailed, &[]);
+    node.wait_event("snapshot-saved", &["after-drill"]);
+    node.stop();
+}

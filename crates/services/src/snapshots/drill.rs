@@ -111,7 +111,7 @@ pub async fn run(service: Arc<SnapshotService>) {
         let next = match due {
             Some(SnapshotDue::Now(_)) if *service.context.stopping.borrow() => return,
             // A new server has nothing to test until it has taken its first scheduled snapshot.
-            Some(SnapshotDue::Now(_)) if config.schedule.is_some() && service.history().last_good.is_none() => None,
+            Some(SnapshotDue::Now(_)) if config.schedule.is_some() && !service.history().has_snapshots => None,
             Some(SnapshotDue::Now(slot)) => {
                 attempted = Some(now);
                 tracing::info!(event = "drill-due", slot = slot.to_rfc3339(), "a restore drill is due");
@@ -251,7 +251,7 @@ async fn drill(service: &Arc<SnapshotService>, job: &JobControl, name: &mut Stri
 async fn corrupt_snapshots(service: &SnapshotService) -> Result<BTreeMap<String, String>, AppError> {
     let dir = service::dir(service);
     let all = blocking(move || list::list(&dir).unwrap_or_default()).await?;
-    let corrupt = all.into_iter().filter(|listed| listed.status == SnapshotStatus::Corrupt);
+    let corrupt = all.into_iter().filter(|listed| listed.status == SnapshotStatus::Corrupt && !listed.is_doubtful());
     Ok(corrupt.filter_map(|listed| Some((listed.name, listed.manifest?.verification?.finding?))).collect())
 }
 
