@@ -177,11 +177,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Servers that share a database are serving different data."
+          summary: "The servers are serving different data."
           description: >-
-            Their local copies have different hashes at the same revision. To see which copies differ, run
-            `quorate status` on any server.
-          runbook: docs/sql/recovery.md#copies-differ
+            At least one server has wrong data. To see which servers differ, run `quorate status` on any server.
+          runbook: docs/recover/symptoms.md#members-differ-in-their-data
 
       # Two consecutive failures mean two intervals without a good snapshot, regardless of the schedule.
       - alert: QuorateSnapshotsFail

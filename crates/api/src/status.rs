@@ -15,6 +15,7 @@ use quorate_plan::at_risk::DataAtRisk;
 use quorate_plan::at_risk::check::BucketCheck;
 use quorate_plan::client_access::ClientAccess;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
+use quorate_plan::doubt::{AgreedPoint, CompactionHash, DoubtMark};
 use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::incident::{Incident, ServerEvidence};
 use quorate_plan::member_faults::MemberFaults;
@@ -379,6 +380,26 @@ pub struct SnapshotsStatus {
     /// The timeline that the server is serving, if the archive is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeline: Option<Timeline>,
+    /// What the server knows about the agreement of the members, on which it depends whether their backups are right.
+    #[serde(default, skip_serializing_if = "AgreementStatus::is_empty")]
+    pub agreement: AgreementStatus,
+}
+
+/// When a server's member last agreed with a quorum, and which members have had wrong data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AgreementStatus {
+    pub agreed: Option<AgreedPoint>,
+    /// The hashes of the member's last compactions.
+    pub compactions: Vec<CompactionHash>,
+    /// The marks on the members of this cluster.
+    pub marks: Vec<DoubtMark>,
+}
+
+impl AgreementStatus {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// How far the upload of the current timeline's record has come.

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{causes, diagnostic};
 use quorate_pki::{CaFile, SERVER_CA};
+use quorate_plan::cluster_record::MemberIdentity;
 use quorate_plan::membership::{ListedMember, free_peer_url};
 use serde::{Deserialize, Serialize};
 
@@ -318,6 +319,15 @@ impl EtcdClient {
         answer.unwrap_or(Err(ClientError::Timeout))
     }
 
+    /// Like [`Self::hash_kv`], but returns `None` unless `revision` is still the current revision. etcd always reads
+    /// the data for this request, whereas it answers a request for a compacted revision from a cache.
+    pub async fn current_hash_kv(&mut self, revision: i64) -> Result<Option<KvHash>, ClientError> {
+        let answer = tokio::time::timeout(self.timeout, Box::pin(self.client.hash_kv(0))).await;
+        let answer = answer.map_err(|_| ClientError::Timeout)??;
+        let is_current = answer.header().is_some_and(|header| header.revision() == revision);
+        Ok(is_current.then(|| KvHash { hash: answer.hash(), compact_revision: answer.compact_version() }))
+    }
+
     /// Requests the hash at `revision`, without a timeout. If etcd rejects the revision as compacted although it is the
     /// current revision, requests the hash of the current revision instead.
     async fn hash_kv_with_fallback(&mut self, revision: i64) -> Result<KvHash, ClientError> {
@@ -407,6 +417,16 @@ impl EtcdClient {
     pub async fn revision(&mut self) -> Result<i64, ClientError> {
         let read = with_request_timeout(self.client.get(PROBE_KEY, None)).await?;
         Ok(read.header().map_or(0, etcd_client::ResponseHeader::revision))
+    }
+
+    /// Like [`Self::revision`], but returns `None` if another member than `expected` has responded.
+    pub async fn revision_of(&mut self, expected: &MemberIdentity) -> Result<Option<i64>, ClientError> {
+        let read = with_request_timeout(self.client.get(PROBE_KEY, None)).await?;
+        let is_expected = |header: &&etcd_client::ResponseHeader| {
+            format!("{:x}", header.cluster_id()) == expected.cluster_id
+                && format!("{:x}", header.member_id()) == expected.member_id
+        };
+        Ok(read.header().filter(is_expected).map(etcd_client::ResponseHeader::revision))
     }
 
     /// Compacts the history up to `revision`, and waits until this member has finished. Returns false if the revision

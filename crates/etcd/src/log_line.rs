@@ -145,30 +145,36 @@ diagnostic!(LogEntriesLost => EtcdKeepsExiting("start this server again while th
 /// Part of Raft's panic message about lost entries (`commitTo` in etcd's raft/log.go, and in go.etcd.io/raft).
 const LOG_ENTRIES_LOST_TEXT: &str = "is out of range [lastIndex(";
 
-/// Part of etcd's message when its startup check finds that the other members have different data
+/// Part of etcd's message when its startup check finds that another member has different data
 /// (server/etcdserver/corrupt.go).
 const INCONSISTENCY_TEXT: &str = "found data inconsistency with peers";
 
-/// Returns the reason if `failure` shows that etcd cannot continue with its data, because the data is outdated or
-/// differs from the other members' data.
+/// The error for an etcd that has exited because its hash differs from a peer's hash. Either of them may be wrong.
+#[derive(Debug, thiserror::Error)]
+#[error("etcd's check at startup has found that its data differs from another member's data")]
+struct PeerDiffers;
+
+diagnostic!(PeerDiffers => CopiesDiffer("compare the members on another server: quorate etcdctl endpoint hashkv --cluster"));
+
+/// Returns the reason if `failure` shows that etcd cannot continue with its data, because the data is outdated.
 #[must_use]
 pub fn wrong_data(failure: &ErrorReport) -> Option<String> {
-    if failure.message.contains(INCONSISTENCY_TEXT) {
-        return Some("etcd found that its data differs from the other members' data".to_owned());
-    }
     failure.message.contains(LOG_ENTRIES_LOST_TEXT).then(|| failure.message.clone())
 }
 
 /// Returns an error if a line reports a failure that a restart would not fix.
 ///
-/// For etcd, these failures are a removed member and lost log entries. quorate's SQL server reports such a failure in
-/// the [`ErrorReport::FIELD`] field of its last line.
+/// For etcd, these failures are a removed member, lost log entries and a difference from a peer. quorate's SQL server
+/// reports such a failure in the [`ErrorReport::FIELD`] field of its last line.
 fn refusal(line: &str) -> Option<ErrorReport> {
     if is_removal(line) {
         return Some(ErrorReport::of(&MemberRemoved));
     }
     if line.contains(LOG_ENTRIES_LOST_TEXT) && is_last_word(line) {
         return Some(ErrorReport::of(&LogEntriesLost(reason_line(line))));
+    }
+    if line.contains(INCONSISTENCY_TEXT) && is_last_word(line) {
+        return Some(ErrorReport::of(&PeerDiffers));
     }
     if !line.contains(ErrorReport::FIELD) {
         return None;

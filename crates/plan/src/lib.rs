@@ -23,6 +23,7 @@
 //! | Starting a server | [`start`], [`founding`], [`join`], [`rejoin`], [`clone`] |
 //! | Running etcd | [`child`], [`defrag`], [`rolling`], [`roster`], [`timeout`] |
 //! | Health and checks | [`health`], [`cluster_health`], [`disk_space`], [`condition`], [`check_row`], [`incident`] |
+//! | Members with wrong data | [`agreement`], [`doubt`] |
 //! | Taking snapshots | [`schedule`], [`stagger`], [`snapshot_name`], [`uploads`], [`at_risk`] |
 //! | Choosing backups | [`history`], [`archive`], [`retention`], [`snapshot_owner`], [`snapshot_select`] |
 //! | Reset and restore | [`restore`], [`reset_check`], [`restore_vote`], [`revision`] |
@@ -34,6 +35,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
 pub mod adoption;
+pub mod agreement;
 pub mod archive;
 pub mod at_risk;
 pub mod authenticity;
@@ -48,6 +50,7 @@ pub mod command;
 pub mod condition;
 pub mod defrag;
 pub mod disk_space;
+pub mod doubt;
 pub mod etcd_advisories;
 pub mod etcd_choice;
 pub mod etcd_version;

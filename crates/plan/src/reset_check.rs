@@ -6,6 +6,7 @@ use quorate_base::error::{ActionCondition, AdvisedAction, Diagnostic, ErrorCode,
 use quorate_base::raft::LogPosition;
 use serde::{Deserialize, Serialize};
 
+use crate::agreement::DataDifference;
 use crate::cluster_record::{ClusterRecord, ServerRecord};
 use crate::incarnation::AnnouncedReset;
 use crate::membership::{quorum, recorded_node};
@@ -50,6 +51,22 @@ pub enum ResetRefusal {
     #[error("the cluster was already reset or restored on {node}")]
     Followed { node: String, again: String },
 }
+
+/// The member whose data an operation would keep has been found to differ from a quorum.
+#[derive(Debug, thiserror::Error)]
+#[error("this data is from a member that {}", difference.clause())]
+pub struct WrongOwnData {
+    pub difference: DataDifference,
+    /// The command that uses this data anyway, if a reset or an undo was refused.
+    pub again: Option<String>,
+}
+
+quorate_base::error::diagnostic! { WrongOwnData {
+    Self { again: Some(again), .. } => CopiesDiffer(
+        "recover on another server, or restore the backups: quorate restore. To use this data anyway: {again}"
+    ),
+    Self { .. } => CopiesDiffer,
+}}
 
 fn describe_log_lead(entries: u64) -> String {
     match entries {

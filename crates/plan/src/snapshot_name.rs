@@ -50,6 +50,7 @@ impl NamePrefix {
             Self::after_upgrade(),
             Self::after_rotation(),
             Self::after_drill(),
+            Self::after_repair(),
             Self::initial_upload(),
         ];
         pruned_after_events.contains(self) && matches!(reason, None | Some("" | ON_DEMAND))
@@ -107,6 +108,12 @@ impl NamePrefix {
     #[must_use]
     pub fn after_drill() -> Self {
         Self("after-drill".to_owned())
+    }
+
+    /// Returns the base name of snapshots taken after a member's wrong data has been replaced.
+    #[must_use]
+    pub fn after_repair() -> Self {
+        Self("after-repair".to_owned())
     }
 
     /// Returns the base name of emergency snapshots, taken when etcd's files disappear while it is running.

@@ -13,12 +13,23 @@ use quorate_base::job::blocking;
 use quorate_base::log_failure;
 use quorate_boltdb::recent::RecentRecords;
 use quorate_config::Config;
+use quorate_etcd::cluster::{agreement_file, record_file};
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::cluster_record::MemberIdentity;
+use quorate_plan::doubt::DoubtMark;
 use quorate_plan::history::record::RecordReason;
 use quorate_snapshot::archive::store::LocalArchive;
 use quorate_snapshot::archive::tail::{self, MAX_TAIL_BYTES};
 use quorate_snapshot::catalog::served;
 use quorate_sql::datastore;
+
+/// Checks whether this server has been another member of the same cluster since `mark`.
+fn has_rejoined(data: &DataDir, mark: &DoubtMark) -> bool {
+    let record = record_file::load(data).ok().flatten().unwrap_or_default();
+    let present = MemberIdentity { cluster_id: record.cluster_id, member_id: record.member_id };
+    let last = record.lineage.iter().chain([&present]).rfind(|life| life.cluster_id == mark.cluster_id);
+    last.is_some_and(|life| life.member_id != mark.member_id)
+}
 
 async fn store(
     config: &Config,
@@ -29,6 +40,12 @@ async fn store(
     if !config.snapshot.archive.is_on {
         return;
     }
+    // A segment that is written now would seem to be from after the member's repair.
+    let is_own = |mark: &DoubtMark| mark.cluster_id == end.timeline.cluster_id && mark.node == config.node_name;
+    if agreement_file::load(data).marks.iter().any(|mark| is_own(mark) && !has_rejoined(data, mark)) {
+        return;
+    }
+
     let local = LocalArchive(config.snapshot.place(data));
     let node = config.node_name.clone();
     let stored = blocking(move || tail::complete_timeline(&local, &node, &end, read)).await;

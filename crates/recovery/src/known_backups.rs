@@ -151,11 +151,14 @@ pub async fn newest(config: &Config, data: &DataDir) -> KnownSnapshots {
             histories.retain(|history| catalog.graph.may_own(&catalog.viewer, history));
         }
     }
-    histories.retain(|history| catalog.newest(history).is_some() && !left.contains(&history.head.cluster_id));
+    histories.retain(|history| !left.contains(&history.head.cluster_id));
+    let doubtful = histories.iter().find_map(|history| catalog.doubtful_advice(history));
+    histories.retain(|history| catalog.newest(history).is_some());
 
     let newest = histories
         .first()
         .and_then(|history| catalog.advice(history))
+        .or(doubtful)
         .or_else(|| newest_unplaced(&catalog, &locator.owner, &left));
 
     let candidates: Vec<String> = if histories.len() > 1 {

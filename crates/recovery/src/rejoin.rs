@@ -12,8 +12,10 @@ use quorate_base::job::blocking;
 use quorate_base::raft::LogPosition;
 use quorate_base::{clock, faults};
 use quorate_config::Config;
+use quorate_etcd::cluster::agreement_file;
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::{LogEnd, log_end, writes_after};
+use quorate_plan::agreement::DataDifference;
 use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
 use quorate_plan::command::CliInvocation;
 use quorate_plan::rejoin::{DivergedCluster, SurveyRequest};
@@ -246,6 +248,10 @@ pub fn retire_data(
     missing: Option<MissingWrites>,
 ) -> Result<Option<PathBuf>, AppError> {
     quorate_base::durable::remove_file(&data.first_start())?;
+
+    // A member that was ahead may have the only complete copy. The number of its writes is unknown.
+    let was_ahead = agreement_file::difference_of(data, record) == Some(DataDifference::Ahead);
+    let missing = missing.or(was_ahead.then_some(MissingWrites { writes: 0 }));
 
     let dirs = RecoveryDirs::of(data)?;
     if let (Some(dirs), Some(missing)) = (&dirs, missing) {

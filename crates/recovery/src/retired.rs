@@ -17,8 +17,10 @@ use quorate_base::durable::{DirError, DirHandle, PathContext as _};
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::raft::LogPosition;
 use quorate_base::{datadir, durable, faults, shell};
+use quorate_etcd::cluster::agreement_file;
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::{log_end, log_end_of, writes_after};
+use quorate_plan::agreement::DataDifference;
 use quorate_plan::cluster_record::{ClusterRecord, ClusterRecordError};
 use quorate_plan::restore::{RetiredReason, known_until, outdated};
 use quorate_sql::datastore;
@@ -98,8 +100,12 @@ pub fn compare(data: &DataDir) -> Result<Vec<(PathBuf, MissingWrites)>, AppError
             let Some(held) = retired_dir(&dir, &name).map(|(_, held)| held) else { continue };
             let note = read_note(&held).unwrap_or_default();
 
-            // If one incarnation of a cluster has diverged, the positions in its two logs cannot be compared.
-            let is_incomparable = note.reason == Some(RetiredReason::ClusterWentBack);
+            // If one incarnation of a cluster has diverged, the positions in its two logs cannot be compared. A member
+            // that was ahead of the others had the same log, so the log cannot show its writes either.
+            let difference =
+                read_record(&held).ok().flatten().and_then(|old| agreement_file::difference_of(data, &old));
+            let was_ahead = difference == Some(DataDifference::Ahead);
+            let is_incomparable = was_ahead || note.reason == Some(RetiredReason::ClusterWentBack);
             if is_incomparable || note.compared_with.as_ref() == Some(&present.cluster_id) {
                 continue;
             }

@@ -23,6 +23,7 @@ use quorate_plan::health::{
 };
 use quorate_snapshot::manifest::Manifest;
 
+use crate::agreement::marks;
 use crate::client_certs::ClientCertStatus;
 use crate::etcd_health::EtcdHealth;
 use crate::on_event::{EventHook, EventKind};
@@ -140,6 +141,8 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         database_remedy: if let EtcdHealth::NoDatabase { next, .. } = &health { next.clone() } else { None },
         shares_database: state.context.binary.datastore.is_shared(),
         differing_copies: health.facts().map(|facts| facts.differing_copies.clone()).unwrap_or_default(),
+        wrong_members: marks::wrong_members(&state.context),
+        split_nodes: marks::split_nodes(&state.context),
         clone_url: health.facts().ok().and_then(|facts| facts.clone_url.clone()),
         is_settling,
         is_running: child.state.is_alive(),

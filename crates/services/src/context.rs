@@ -21,6 +21,7 @@ use quorate_plan::member_faults::MemberFaults;
 use quorate_plan::membership::{ListedMember, node_name};
 use tokio::sync::{mpsc, watch};
 
+use crate::agreement::state::AgreementService;
 use crate::cluster::directory::ServerDirectory;
 use crate::etcd_health::{EtcdHealth, MonitorSignals};
 use crate::etcd_metrics::EtcdMetrics;
@@ -63,6 +64,7 @@ pub struct ServerContext {
     pub health: watch::Receiver<EtcdHealth>,
     pub metrics: EtcdMetrics,
     pub faults: OwnFaults,
+    pub agreement: AgreementService,
     /// Triggers health checks, and shows whether a defragmentation is running.
     pub defragmentation: Arc<MonitorSignals>,
     /// Sends events to the operator's `on-event` command.

@@ -11,7 +11,7 @@
 //! | Troubleshooting | `incidents` records the evidence about elections and stalls, and `diagnostics` collects a report |
 //! | Snapshots | `snapshots` saves, uploads, prunes and drills. `rescue` saves data whose files were deleted |
 //! | Database | `maintenance` compacts and defragments, `space` forecasts and reclaims, `database_lock` serializes operations |
-//! | Cluster | `cluster` handles joins and tracks the other servers. `members` lists and changes the members |
+//! | Cluster | `cluster` handles joins and tracks the other servers. `members` lists and changes the members, and `agreement` finds a member with wrong data |
 //! | Token | `token` rotates the token and stores the sealed CAs in etcd |
 //! | All servers | `restore_all` restores them at once, `rolling` works on one at a time, `upgrade` checks versions |
 //! | Safeguards | `disruption` lets one member at a time stop serving. `maintenance_mode` pauses automatic repairs |
@@ -23,6 +23,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
+pub mod agreement;
 pub mod auth_bypass;
 pub mod ca_warnings;
 mod cache_file;

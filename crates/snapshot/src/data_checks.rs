@@ -18,6 +18,7 @@ use quorate_plan::membership::ListedMember;
 use quorate_plan::start::DataState;
 
 use crate::inspect::meta_bucket::MetaBucket;
+use crate::inspect::summary::DatabaseSummary;
 use crate::pinned_database::{PinnedDatabase, PinnedDatabaseError};
 use crate::verify::VerifyError;
 use crate::{browse, inspect};
@@ -118,6 +119,16 @@ pub fn find_damage(data: &DataDir) -> Option<String> {
         DataFault::DatabaseNotOpened(_) => None,
         DataFault::Database(error) => Some(format!("etcd's database is damaged ({})", last_cause(&error))),
     }
+}
+
+/// Reads the whole database of a stopped etcd, and returns its summary and the IDs of its learners. This blocks.
+#[must_use]
+pub fn summarize_offline(data: &DataDir) -> Option<(DatabaseSummary, Vec<String>)> {
+    let held = PinnedDatabase::open_offline(data).ok()?;
+    let summary =
+        inspect::inspect(&held, held.size(), LengthCheck::Exact, &mut |_, _| ControlFlow::Continue(())).ok()?;
+    let learners = browse::members(&held).ok()?.into_iter().filter(|member| member.is_learner);
+    Some((summary, learners.map(|member| format!("{:x}", member.id)).collect()))
 }
 
 fn last_cause(error: &(dyn std::error::Error + 'static)) -> String {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_base::clock;
+use quorate_base::datadir::DataDir;
 use quorate_base::durable::{self, PendingDir};
 use quorate_base::error::AppError;
 use quorate_base::error::ErrorReport;
@@ -22,12 +23,15 @@ use quorate_plan::snapshot_select;
 use crate::archive::error::ArchiveError;
 use crate::archive::reader::{ArchiveFreshness, ArchiveReader};
 use crate::archive::restore::{ReplayHistory, ReplayOptions, ReplayedSnapshot};
-use crate::catalog::{Catalog, LaterSeals};
+use crate::catalog::{Catalog, LaterSeals, records};
+use crate::doubt;
 use crate::list::{self, ListedSnapshot, SnapshotStatus};
 use crate::manifest::Manifest;
 pub use crate::progress::FetchStep;
 use crate::store::locate::{SearchMatch, SnapshotLocator};
 use crate::store::notice::SearchLog;
+use crate::store::remote::RemoteSnapshot;
+use crate::store::s3::store::S3Store;
 use crate::store::select::LocatedSnapshot;
 use crate::store::source::SnapshotSource;
 use crate::verify::{SnapshotUsage, VerifiedFile};
@@ -128,7 +132,8 @@ pub struct Provenance {
     pub later: LaterSeals,
     /// Set if `latest` has selected a snapshot whose data a restore has discarded.
     pub discarded: Option<ErrorReport>,
-    /// Set if later revisions may also have been written before the time that the operator has named.
+    /// Set if later revisions may also have been written before the time that the operator has named, or if only
+    /// doubtful backups have the newest writes.
     pub uncertain: Option<ErrorReport>,
     /// True if that time is after the end of the archive, so that a server may have later revisions from before it.
     pub is_past_end: bool,
@@ -237,6 +242,7 @@ impl Provenance {
             }
             if is_latest {
                 found.notes.extend(catalog.newer_point_note(&history, &point));
+                found.uncertain = catalog.doubtful_shortfall(&history);
             }
         }
         Self { shared_revision: catalog.shared_revision(&point), point: Some(point), ..found }
@@ -248,7 +254,14 @@ impl Provenance {
         let Some(manifest) = manifest else { return Self::default() };
         let Some(timeline) = catalog.timeline_of(&listed_from(manifest)) else { return Self::default() };
         let point = ArchivePoint { timeline, revision: manifest.revision };
-        Self::of_point(catalog, point, snapshot_select::is_latest(named))
+        let mut found = Self::of_point(catalog, point, snapshot_select::is_latest(named));
+
+        let mut listed = listed_from(manifest);
+        // The search has already warned about a snapshot whose own manifest is flagged.
+        if doubt::flag(&catalog.facts.marks, &mut listed) {
+            found.notes.extend(listed.manifest.as_ref().and_then(doubt::warning));
+        }
+        found
     }
 
     /// Fails if a time may have selected outdated data.
@@ -267,6 +280,13 @@ pub fn listed_from(manifest: &Manifest) -> ListedSnapshot {
         status: SnapshotStatus::Unverified,
         manifest: Some(manifest.clone()),
     }
+}
+
+/// Returns the manifest of an object, which is flagged if the bucket has a mark that makes the snapshot doubtful.
+async fn flagged_manifest(object: &RemoteSnapshot, data: &DataDir) -> Option<Manifest> {
+    let mut listed = listed_from(object.manifest()?);
+    doubt::flag(&records::try_marks_in_bucket(&S3Store::new(object.bucket().clone(), data)).await, &mut listed);
+    listed.manifest
 }
 
 impl SnapshotLocator {
@@ -299,8 +319,11 @@ impl SnapshotLocator {
                     let path = path.clone();
                     blocking(move || list::at(&path)?.manifest).await?
                 }
+                // The flag of an object is not in its manifest, and a catalog has already skipped a doubtful object.
+                LocatedSnapshot::Remote(there) if catalog.is_none() => flagged_manifest(there, &self.data).await,
                 LocatedSnapshot::Remote(there) => there.manifest().cloned(),
             };
+            log.warn(manifest.as_ref().and_then(doubt::warning));
 
             if let (Some(catalog), Some(listed)) = (&mut catalog, manifest.as_ref().map(listed_from))
                 && !catalog.is_chosen_by(named.rsplit('/').next().unwrap_or(named), &listed)

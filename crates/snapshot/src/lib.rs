@@ -37,6 +37,7 @@ pub mod copies;
 pub mod data_checks;
 pub mod dir;
 pub mod display;
+pub mod doubt;
 mod encrypted_file;
 pub mod external;
 pub mod fetch;

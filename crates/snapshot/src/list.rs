@@ -70,6 +70,12 @@ impl ListedSnapshot {
         self.manifest.as_ref().is_some_and(|manifest| manifest.encryption.is_some())
     }
 
+    /// Checks whether the snapshot is flagged because its member had wrong data.
+    #[must_use]
+    pub fn is_doubtful(&self) -> bool {
+        self.manifest.as_ref().is_some_and(Manifest::is_doubtful)
+    }
+
     /// Checks whether a hold protects the snapshot from pruning and deletion.
     #[must_use]
     pub fn is_held(&self) -> bool {
@@ -184,8 +190,9 @@ fn recorded_status(manifest: Option<&Manifest>, found: &fs::Metadata) -> Option<
     // `tar` and some file systems only keep whole seconds.
     let whole_seconds = verification.modified - verification.modified.rem_euclid(1_000_000_000);
     let has_same_time = [verification.modified, whole_seconds].contains(&manifest::modified(found));
+    let is_changed = verification.size != found.len() || !has_same_time;
 
-    Some(if verification.size != found.len() || !has_same_time {
+    Some(if is_changed && !verification.is_doubtful() {
         SnapshotStatus::Changed
     } else if verification.outcome() == SnapshotStatus::Good {
         SnapshotStatus::Good

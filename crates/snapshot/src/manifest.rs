@@ -26,6 +26,8 @@ use crate::status::SnapshotStatus;
 
 /// The name of the subdirectory of the snapshot directory that holds the manifests.
 pub const METADATA_DIR: &str = quorate_base::datadir::DataDir::METADATA_NAME;
+/// The verification status of an intact snapshot whose member had wrong data. Listings read it as corrupt.
+pub const DOUBTFUL_STATUS: &str = "doubtful";
 /// The maximum size of a manifest.
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 
@@ -200,7 +202,7 @@ fn seal_if_readable<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result
 /// detected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerificationResult {
-    /// Either `good` or `corrupt`. This field was released as a string, so read it through [`Self::outcome`].
+    /// `good`, `corrupt` or `doubtful`. This field was released as a string, so read it through [`Self::outcome`].
     pub status: String,
     /// When the snapshot was verified, in RFC 3339 format.
     pub at: String,
@@ -216,7 +218,13 @@ impl VerificationResult {
     /// Returns the status as an enum. A newer version of quorate may have written an unknown status.
     #[must_use]
     pub fn outcome(&self) -> OpenEnum<SnapshotStatus> {
-        self.status.as_str().into()
+        if self.is_doubtful() { SnapshotStatus::Corrupt.into() } else { self.status.as_str().into() }
+    }
+
+    /// Checks whether the snapshot's member had wrong data. No later verification changes that.
+    #[must_use]
+    pub fn is_doubtful(&self) -> bool {
+        self.status == DOUBTFUL_STATUS
     }
 }
 
@@ -249,6 +257,12 @@ pub(super) fn manifest_path(dir: &Path, name: &str) -> PathBuf {
 }
 
 impl Manifest {
+    /// Checks whether the snapshot is flagged because its member had wrong data.
+    #[must_use]
+    pub fn is_doubtful(&self) -> bool {
+        self.verification.as_ref().is_some_and(VerificationResult::is_doubtful)
+    }
+
     /// Returns the cluster ID and slot of a scheduled snapshot. All snapshots with the same pair count as one point in
     /// time. Returns `None` if the snapshot was not scheduled or its cluster is unknown.
     #[must_use]

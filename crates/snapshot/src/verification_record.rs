@@ -18,7 +18,7 @@ use crate::{list, verify};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ManifestUpdate {
     /// Nothing was recorded. Either the error was not about the snapshot's contents, the file changed or disappeared
-    /// during verification, or its manifest is unreadable.
+    /// during verification, its manifest is unreadable, or the snapshot is doubtful.
     Nothing,
     /// The result of the verification was recorded.
     Result,
@@ -55,6 +55,9 @@ pub fn write(
     };
 
     let mut manifest: Manifest = listed.manifest_or_minimal();
+    if manifest.is_doubtful() && found.as_ref().ok().is_none_or(|verified| verified.sha256 == manifest.sha256) {
+        return Ok(ManifestUpdate::Nothing);
+    }
     manifest.verification = Some(VerificationResult {
         status: status.keyword().into(),
         at: clock::rfc3339(clock::now()),

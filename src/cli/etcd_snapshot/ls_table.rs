@@ -9,6 +9,7 @@ use quorate_api::inventory::{SnapshotCopy, group};
 use quorate_base::text::{escape_control, format_ago, format_bytes, short_age};
 use quorate_plan::authenticity::SignatureState;
 use quorate_snapshot::external::NO_QUORUM_LABEL;
+use quorate_snapshot::manifest::{DOUBTFUL_STATUS, Manifest};
 use quorate_snapshot::status::SnapshotStatus;
 
 use crate::cli::output;
@@ -96,6 +97,10 @@ fn words_for_copies(copies: &[SnapshotCopy], word: fn(&SnapshotCopy) -> Option<S
 /// Returns the status to show for one copy. A copy with an invalid signature is never called good, because that status
 /// comes from the manifest that failed the check.
 fn status_word(item: &SnapshotCopy) -> Option<String> {
+    if item.manifest.as_ref().is_some_and(Manifest::is_doubtful) {
+        return Some(DOUBTFUL_STATUS.to_owned());
+    }
+
     let is_forged = item.signature == Some(SignatureState::Invalid.word());
     (!is_forged || item.status.known() != Some(SnapshotStatus::Good)).then(|| item.status.to_string())
 }

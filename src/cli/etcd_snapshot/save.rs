@@ -18,6 +18,7 @@ use quorate_config::{Config, RawOptions};
 use quorate_etcd::external::ExternalEtcd;
 use quorate_plan::retention::RetentionPolicy;
 use quorate_plan::snapshot_name::ON_DEMAND;
+use quorate_snapshot::doubt;
 use quorate_snapshot::external::ONE_SHOT_NODE;
 use quorate_snapshot::protection::keyring;
 
@@ -214,6 +215,10 @@ fn print_saved(
     args: &SaveArgs,
 ) -> Result<AppExitCode, AppError> {
     let SaveSnapshotResponse { manifest, path, upload, remote_only, took_ms } = saved;
+    if let Some(warning) = doubt::warning(&manifest) {
+        output::print_stderr(&format!("warning: {warning}\n"));
+    }
+
     let encrypted = manifest.encryption.as_ref().map(|keys| format!(", encrypted for {keys}")).unwrap_or_default();
 
     let here = SnapshotCopy::from_manifest(manifest.clone(), format!("file://{}", path.display()));

@@ -34,6 +34,7 @@ mod tolerance;
 mod upgrade;
 mod upkeep;
 mod waits;
+pub mod wrong_data;
 
 use std::time::Duration;
 

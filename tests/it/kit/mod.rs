@@ -14,6 +14,7 @@ pub mod checker;
 pub mod client_urls;
 mod cluster;
 pub mod database;
+pub mod divergence;
 pub mod dns;
 mod etcd;
 pub mod events;

@@ -82,7 +82,7 @@ pub fn drafts_under(dir: &Path) -> Vec<PathBuf> {
 #[track_caller]
 pub fn assert_no_drafts(dir: &Path) {
     let is_routine = |path: &PathBuf| {
-        ["history.json", "incidents.json", "cluster.json", "timeline.json"]
+        ["agreement.json", "history.json", "incidents.json", "cluster.json", "timeline.json"]
             .iter()
             .any(|file| path.to_string_lossy().contains(&format!(".tmp-quorate-{file}")))
     };

@@ -381,20 +381,21 @@ fn as_pid_1_it_reaps_what_it_adopts_and_stops_in_order() {
     assert_eq!(status.code(), Some(0), "{}", node.log_since_start());
 }
 
-/// As after a rollback of the others' virtual machines: at a start, etcd compares its data with that of the other
-/// members, and ends.
+/// Regression test: etcd's verdict was only read after five exits that each took at most a second, and then it
+/// condemned this member without any comparison.
 #[test]
-fn data_that_etcd_finds_different_from_that_of_the_others_is_to_be_replaced() {
+fn first_failed_corruption_check_leads_to_a_comparison_however_long_it_took() {
     let etcd = Etcd::usual();
-    let mut node = Node::new(&etcd).env("QUORATE_TEST_BACKOFF_MS", "10");
+    let mut node = Node::new(&etcd);
     node.start_ready();
     node.stop();
+
     let last_words =
         r#"{"level":"fatal","msg":"discovery failed","error":"7d8a6d9adab60628 found data inconsistency with peers"}"#;
-    node.etcd = Some(fake_etcd(node.dir.path(), &etcd.version(), &format!("echo '{last_words}' >&2; exit 1")));
-    node.args.push("--server=https://127.0.0.1:1".into());
+    node.etcd = Some(fake_etcd(node.dir.path(), &etcd.version(), &format!("sleep 2; echo '{last_words}' >&2; exit 1")));
     node.start();
-    node.wait_event("data-damaged", &["differs from the other members' data"]);
+    node.wait_log("no quorum contradicts this member");
+    assert!(!node.has_event("data-damaged") && !node.has_event("etcd-exited"), "{}", node.log_since_start());
     node.stop();
 }
 

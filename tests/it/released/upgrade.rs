@@ -254,3 +254,30 @@ fn generated_cas_are_rotated_in_a_mixed_cluster() {
     }
     cluster.stop();
 }
+
+#[test]
+#[ignore = "needs the released executable; make soak builds it"]
+fn version_0_6_skips_a_doubtful_snapshot_in_the_bucket() {
+    use crate::cluster::wrong_data::{EVIL, GOOD, save, three_servers, wait_replaced};
+    let Some(released) = released_executable("a2f35463") else { return };
+    let store = Store::start();
+    let mut cluster =
+        three_servers(&format!("{}etcd-archive: false\netcd-disable-snapshots: true\n", store.config()), &[]);
+    let id = cluster[2].member_id();
+
+    crate::archive::put(&cluster[0], "/app/password", GOOD);
+    save(&cluster[0], "healthy");
+    let last = crate::archive::put(&cluster[0], "/app/late", "1");
+    kit::divergence::change_value(&cluster[2], GOOD, EVIL);
+    save(&cluster[2], "damaged");
+    cluster[0].etcdctl(&["compaction", &last.to_string()]);
+    wait_replaced(&mut cluster, 2, &id);
+    cluster.stop();
+
+    let mut node = bare_machine();
+    node.executable = released;
+    restore_from(&store, &node, TOKEN, &["--accept-loss"]).succeeds();
+    node.start_ready();
+    assert_eq!(node.etcdctl(&["get", "/app/password", "--print-value-only"]).trim_end(), GOOD);
+    node.stop();
+}

@@ -1071,10 +1071,13 @@ codes! {
         "Run `quorate space --free`. If that does not free enough space, delete keys or raise \
         `etcd-quota-backend-bytes`.";
     CopiesDiffer "copies-differ" Failed
-        "Two servers that share a database have different keys or values at the same revision, so one of their local \
-        copies is wrong.",
-        "Stop the server that differs from the majority, run `quorate server --rejoin`, and start it again. It fetches \
-        a new copy and keeps the old copy. If there is no majority, do this on every server, one at a time.";
+        "Two servers have different data, although they have applied the same writes, so at least one of them is \
+        wrong.",
+        "With etcd, quorate replaces the data of a member that differs from a quorum. Maintenance mode postpones that, \
+        except during a CORRUPT alarm. If no quorum agrees, \
+        save a snapshot on each server, compare the snapshots, and restore the right one. With a \
+        shared database, stop the server that differs from the majority, run `quorate server --rejoin`, and start it \
+        again. If there is no majority, do this on every server, one at a time. The old data is kept in both cases.";
     AlarmCorrupt "alarm-corrupt" Failed
         "A member has raised the CORRUPT alarm because the members' data differs. etcd rejects requests until the \
         wrong data has been replaced.",

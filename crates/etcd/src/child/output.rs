@@ -151,6 +151,8 @@ impl OutputTail {
 
     /// Records a raw line, and notes whether it explains an exit.
     pub(crate) fn push(&self, line: &str) {
+        crate::compaction_hashes::observe(line);
+
         let mut lines = self.lines.lock();
         if (self.format.is_last_word)(line) {
             lines.last_word = Some((self.format.reason)(line));

@@ -107,6 +107,8 @@ pub enum BaseReason {
     Unencrypted,
     /// Users, roles or the authentication switch have changed since the newest snapshot. Segments do not record them.
     UsersChanged,
+    /// A member has been found to have wrong data since the newest snapshot.
+    MemberDiffered,
 }
 
 /// Returns how old the newest base may get, in milliseconds. All segments after it are listed by every lookup.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_base::error::{ErrorCode, ErrorReport};
 use quorate_base::host::disk::DiskUsage;
 
+use crate::agreement::DataDifference;
 use crate::archive::space::ArchiveDisk;
 use crate::at_risk::DataAtRisk;
 use crate::client_access::{ClientAccess, ClientRefusal};
@@ -104,6 +105,13 @@ pub struct FailedDrill {
     pub why: String,
 }
 
+/// A member that has been found to have wrong data, and has not been replaced yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WrongMember {
+    pub node: String,
+    pub difference: DataDifference,
+}
+
 /// All facts on which a server's health assessment is based.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
@@ -124,6 +132,9 @@ pub struct ServerFacts {
     pub shares_database: bool,
     /// The servers whose copies differ from this server's copy.
     pub differing_copies: Vec<String>,
+    pub wrong_members: Vec<WrongMember>,
+    /// The servers whose members have been compared, if they differ and no quorum agrees.
+    pub split_nodes: Vec<String>,
     /// The client URL of another server on the shared database that has this member's ID.
     pub clone_url: Option<String>,
     /// True if etcd is starting, stopping or catching up, so that the operator does not need to act.

@@ -27,7 +27,7 @@
 //! | `certificate-expiring` | `overdue_problems` | `services::client_certs` |
 //! | `client…` | `client_certificate_problems` | `services::client_certs` |
 //! | `client-urls-not-served` | `client_access::refusal_problem` | `services::client_urls` |
-//! | `copies-differ` | `differing_copies_problem` | `services::etcd_health` |
+//! | `copies-differ` | `differing_copies_problem`, `wrong_data::assess` | `services::etcd_health`, `services::agreement` |
 //! | `writes-not-in-cluster` | `retired_writes_problems` | `quorate_recovery::retired` |
 //! | `cluster-conflict` | `diverged_cluster_problem` | `services::cluster::reset_watch` |
 //! | `address-unavailable` | `lost_address_problem` | `services::condition` |
@@ -45,6 +45,7 @@ mod facts;
 mod heartbeat;
 mod quota;
 mod storage;
+mod wrong_data;
 
 use std::time::Duration;
 
@@ -54,7 +55,7 @@ use quorate_base::text::short_age;
 pub use self::absent_servers::{AbsentServers, ConfiguredServer, ServerMatch};
 pub use self::facts::{
     ArchiveDelay, ArchiveFacts, EncryptionMismatch, FailedDrill, FailingClientCert, FilePresence,
-    QUOTA_WARNING_PERCENT, RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk, is_near_quota,
+    QUOTA_WARNING_PERCENT, RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk, WrongMember, is_near_quota,
 };
 pub use self::heartbeat::heartbeat_blocker;
 pub use self::storage::{is_of_open_files, stops_etcd};
@@ -333,6 +334,7 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
 
     problems.extend(overdue_problems(seen));
     problems.extend(differing_copies_problem(seen));
+    problems.extend(wrong_data::assess(seen));
     problems.extend(duplicate_member_id_problem(seen));
     problems.extend(retired_writes_problems(seen));
     problems.extend(client_certificate_problems(seen));

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::archive::index::ArchiveIndex;
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
+use crate::doubt::{DoubtMark, DoubtfulBackup};
 use crate::history::record::{KnownRecord, RecordReason, TimelineRecord, Trust};
 
 /// A manifest's time is rounded down to a whole second.
@@ -58,6 +59,10 @@ pub struct BackupFacts {
     pub authorities: BTreeMap<String, ClusterAuthority>,
     /// The timelines whose segments have all been read, and only change quorate's own keys.
     pub keyless: BTreeSet<Timeline>,
+    /// The marks that have been applied to the listing.
+    pub marks: Vec<DoubtMark>,
+    /// The backups that those marks have kept out of `snapshots` and `index`.
+    pub doubtful: Vec<DoubtfulBackup>,
 }
 
 /// What the files of one timeline show.
@@ -199,6 +204,13 @@ impl BackupFacts {
         let placement = SnapshotPlacement { begun_ms };
         for snapshot in self.snapshots.iter().filter(|snapshot| snapshot.timeline.is_none()) {
             all.entry(placement.timeline_of(snapshot)).or_default().add_snapshot(snapshot);
+        }
+
+        // A doubtful backup proves that the cluster had data, but not which revision it reached.
+        for backup in &self.doubtful {
+            let summary = all.entry(backup.timeline.clone()).or_default();
+            summary.has_backups = true;
+            summary.holds_keys = true;
         }
 
         (all, placement)

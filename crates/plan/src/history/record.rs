@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::authenticity::SignatureState;
+use crate::doubt::DoubtMark;
 
 /// Why a record was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +24,7 @@ pub enum RecordReason {
     Outlived,
     /// An operator has given up another timeline in favour of this timeline, or has confirmed a move.
     Abandoned,
-    /// The record only carries a server's settings, and says nothing about the history.
+    /// The record only carries a server's settings or a mark, and says nothing about the history.
     Configured,
     /// A server has left another timeline for this timeline, for example after an undo or a rejoin. A reason from a
     /// newer version of quorate is read as this reason.
@@ -79,6 +80,9 @@ pub struct TimelineRecord {
     /// The points at which an operator has confirmed that the cluster moved, up to the time of this record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub confirms: Vec<ArchivePoint>,
+    /// Set if a member was found to have wrong data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub doubtful: Option<DoubtMark>,
 }
 
 /// When a server first served its data on its present machine.
@@ -125,7 +129,17 @@ impl TimelineRecord {
             divergence: None,
             machine: None,
             confirms: Vec::new(),
+            doubtful: None,
         }
+    }
+
+    /// Returns the record that carries `mark`. It is the same on every server. Its reason keeps earlier versions from
+    /// drawing any conclusion from it.
+    #[must_use]
+    pub fn of_mark(mark: &DoubtMark) -> Self {
+        let timeline = Timeline::first(&mark.cluster_id);
+        let record = Self::new(timeline, RecordReason::Configured, &mark.found_by, mark.found_ms);
+        Self { doubtful: Some(mark.clone()), ..record }
     }
 
     /// Adds that the timeline has left the timeline of `shared`, which is the last point that both are known to have.

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
+use crate::doubt::DoubtfulBackup;
 use crate::history::facts::BackupFacts;
 use crate::history::graph::{History, TimelineGraph};
 use crate::history::record::RecordReason;
@@ -28,6 +29,8 @@ pub enum BackupShortfall {
     Gap { known: ArchivePoint },
     /// The cluster has since been restored to other data.
     Discarded,
+    /// The server `node`, whose member had wrong data, has backed up writes that may be newer.
+    Doubtful { node: String },
 }
 
 impl TimelineGraph {
@@ -85,8 +88,33 @@ impl TimelineGraph {
             true => end.revision > point.revision && !is_unordered,
             false => end.revision > 0,
         };
-        let known = spans.iter().take(own + 1).map(|span| &span.end).find(is_newer)?;
-        Some(BackupShortfall::Gap { known: known.clone() })
+        if let Some(known) = spans.iter().take(own + 1).map(|span| &span.end).find(is_newer) {
+            return Some(BackupShortfall::Gap { known: known.clone() });
+        }
+
+        let doubtful = self.newer_doubtful(facts, &spans[..=own], point)?;
+        Some(BackupShortfall::Doubtful { node: doubtful.node.clone() })
+    }
+
+    /// Returns a doubtful backup in `spans` that may have writes which the good backups up to `point` lack.
+    fn newer_doubtful<'a>(
+        &self,
+        facts: &'a BackupFacts,
+        spans: &[TimelineSpan],
+        point: &ArchivePoint,
+    ) -> Option<&'a DoubtfulBackup> {
+        let last_good_ms = std::sync::LazyLock::new(|| {
+            let snapshots = facts.snapshots.iter().filter(|one| self.placement.timeline_of(one) == point.timeline);
+            let snapshots = snapshots.filter(|one| !one.is_damaged).map(|one| (one.revision, one.created_ms));
+            let segments = facts.index.segments_of(&point.timeline).map(|one| (one.name.last, one.name.last_ms));
+            let included = snapshots.chain(segments).filter(|(revision, _)| *revision <= point.revision);
+            included.map(|(_, time_ms)| time_ms).max().unwrap_or(0)
+        });
+
+        facts.doubtful.iter().find(|backup| {
+            spans.iter().any(|span| span.end.timeline == backup.timeline && !span.is_cut)
+                && (backup.timeline != point.timeline || backup.may_be_newer_than(point.revision, *last_good_ms))
+        })
     }
 }
 
@@ -130,6 +158,31 @@ mod tests {
             ("a new snapshot", after(Restored, 5).snapshot("b", 90, 6), "b", (90, None)),
         ] {
             assert_eq!(newest(&folder, head), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn doubtful_backup_with_newer_writes_is_a_shortfall() {
+        let first = Folder::default().snapshot("a", 10, 1).segment("a", 11, 20, 2);
+        let restored = first.clone().record("b", Restored, 5, &[("a", 20)]).parent("b", "a", 20);
+        for (what, mut folder, head, (revision, is_miscounted), is_short) in [
+            ("later revisions", first.clone(), "a", (25, false), true),
+            ("the same revision", first.clone(), "a", (20, false), false),
+            ("a later time", first.clone(), "a", (15, true), true),
+            ("a later good snapshot", first.snapshot("a", 20, 4), "a", (25, true), false),
+            ("a restore since", restored, "b", (25, false), false),
+        ] {
+            let node = "n3".to_owned();
+            let time_ms = folder.facts.index.segments[0].name.last_ms + 1;
+            let backup = DoubtfulBackup {
+                timeline: timeline("a"),
+                revision,
+                time_ms,
+                node: node.clone(),
+                miscounted_until_ms: is_miscounted.then_some(time_ms),
+            };
+            folder.facts.doubtful.push(backup);
+            assert_eq!(newest(&folder, head), (20, is_short.then_some(BackupShortfall::Doubtful { node })), "{what}");
         }
     }
 

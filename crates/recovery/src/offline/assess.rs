@@ -16,11 +16,14 @@ use quorate_base::job::{blocking, blocking_future};
 use quorate_config::Config;
 use quorate_etcd::binary;
 use quorate_etcd::client::EtcdClient;
+use quorate_etcd::cluster::agreement_file;
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::{data_state, log_end};
 use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::doubt::{DoubtMark, difference_of};
 use quorate_plan::membership::quorum;
 use quorate_plan::reset_check;
+use quorate_plan::reset_check::WrongOwnData;
 use quorate_plan::restore::RetiredReason;
 use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreSituation, ServerActivity, UndoFacts};
 use quorate_plan::start::DataState;
@@ -116,6 +119,7 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
     if compares && previous_revision.is_none() {
         let has_exited = status.as_ref().is_some_and(|status| status.etcd.last_exit.is_some());
         Box::pin(check_data(config, data, has_exited, &mut found)).await?;
+        distrust_if_marked(data, &agreement_file::load(data).marks, &mut found);
     }
 
     let mut problems = status.iter().flat_map(|status| &status.problems);
@@ -130,6 +134,10 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
                     found.own_shortfall = Some(lost);
                 }
 
+                // The server may have stopped before it learned of the mark on its member.
+                if compares && previous_revision.is_none() {
+                    distrust_if_marked(data, &catalog.facts.marks, &mut found);
+                }
                 if compares && found.situation.data == LocalData::Intact {
                     Box::pin(compare_with_backups(config, &catalog, request.needs_backups, &mut found)).await;
                 }
@@ -310,6 +318,17 @@ async fn check_data(
     }
 
     Ok(())
+}
+
+/// Treats intact data as damaged if one of the `marks` is about its member.
+fn distrust_if_marked(data: &DataDir, marks: &[DoubtMark], found: &mut RecoveryAssessment) {
+    let record = record_file::load(data).ok().flatten().unwrap_or_default();
+    if found.situation.data == LocalData::Intact
+        && let Some(difference) = difference_of(marks, &record.cluster_id, &record.member_id)
+    {
+        found.situation.data = LocalData::Damaged;
+        found.fault = Some(ErrorReport::of(&WrongOwnData { difference, again: None }));
+    }
 }
 
 #[cfg(test)]

@@ -19,12 +19,19 @@ use quorate_base::{clock, log_failure};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary;
+use quorate_etcd::cluster::agreement_file;
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::has_data;
+use quorate_plan::agreement::DataDifference;
 use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::doubt::difference_of;
 use quorate_plan::rejoin::{LocalMemberState, SurveyAnswer, SurveyRequest};
 use quorate_plan::reset_check;
+use quorate_plan::reset_check::WrongOwnData;
 use quorate_plan::reset_check::{AnnounceRequest, ResetRefusal};
+use quorate_snapshot::catalog::records;
+use quorate_snapshot::store::s3::Bucket;
+use quorate_snapshot::store::s3::store::S3Store;
 
 use crate::journal::OperationKind;
 use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess};
@@ -127,6 +134,20 @@ pub(super) struct PeerCheck {
     newer_cas: Option<RemoteError>,
 }
 
+/// Returns how this server's member was found to differ from a quorum, if it was. The server may have stopped before it
+/// learned of that, so the bucket is asked too.
+async fn own_difference(config: &Config, data: &DataDir, record: &ClusterRecord) -> Option<DataDifference> {
+    let known = agreement_file::difference_of(data, record);
+    if known.is_some() || !config.snapshot.s3.is_on || record.member_count() < 2 {
+        return known;
+    }
+
+    let connecting = Bucket::connect(config.snapshot.s3.target().ok()?, None);
+    let bucket = tokio::time::timeout(records::MARKS_TIMEOUT, Box::pin(connecting)).await.ok()?.ok()?;
+    let marks = records::try_marks_in_bucket(&S3Store::new(bucket, data)).await;
+    difference_of(&marks, &record.cluster_id, &record.member_id)
+}
+
 impl PeerCheck {
     /// Asks the other servers whether the operation may go ahead. Changes nothing.
     ///
@@ -144,6 +165,13 @@ impl PeerCheck {
         }
 
         let force = options.intent.is_forced();
+        if !force && kind == OperationKind::Undo {
+            let target = crate::retired::find(data, options.action.undo_target())?;
+            let record = target.and_then(|(_, held)| crate::retired::read_record(&held.dir).ok()?);
+            if let Some(difference) = record.and_then(|record| agreement_file::difference_of(data, &record)) {
+                return Err(WrongOwnData { difference, again: Some(forced_command(config, options)) }.into());
+            }
+        }
         if !force {
             crate::adopt::require_unmanaged_stopped(&record_file::load(data)?.unwrap_or_default()).await?;
         }
@@ -161,9 +189,20 @@ impl PeerCheck {
             return Err(newer.into());
         }
 
-        // The operator has given up any newer data on an excluded server.
+        let record = record_file::load(data)?.unwrap_or_default();
+        if !is_restore
+            && !force
+            && let Some(difference) = own_difference(config, data, &record).await
+        {
+            return Err(WrongOwnData { difference, again: Some(again) }.into());
+        }
+
+        // The operator has given up any newer data on an excluded server, and a wrong member's data cannot be used.
+        let mut marks = agreement_file::load(data).marks;
+        marks.retain(|mark| record.servers.iter().any(|server| mark.is_about(&record.cluster_id, &server.member_id)));
+        let is_unusable = |node: &String| options.excluded.contains(node) || marks.iter().any(|one| one.node == *node);
         let mut answers = peers.answers.clone();
-        for answer in answers.iter_mut().filter(|answer| options.excluded.contains(&answer.node)) {
+        for answer in answers.iter_mut().filter(|answer| is_unusable(&answer.node)) {
             answer.last_entry = None;
         }
         match reset_check::check(&peers.own, &answers, is_restore, &again) {

@@ -19,6 +19,9 @@ use quorate_pki::CertificateExpiry;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::health::{RescueSnapshot, StorageFacts};
+use quorate_services::agreement;
+use quorate_services::agreement::monitor::MonitorInputs;
+use quorate_services::agreement::state::AgreementService;
 use quorate_services::client_certs::ClientCertService;
 use quorate_services::client_urls::ClientUrlService;
 use quorate_services::cluster::directory::ServerDirectory;
@@ -47,6 +50,7 @@ use quorate_services::restore_all::service::RestoreService;
 use quorate_services::rolling::{LauncherControls, RollingService};
 use quorate_services::scheduler::Scheduler;
 use quorate_services::settings::SettingsService;
+use quorate_services::snapshots::doubts;
 use quorate_services::snapshots::service::SnapshotService;
 use quorate_services::snapshots::uploads::queue::UploadQueue;
 use quorate_services::snapshots::{
@@ -120,6 +124,7 @@ pub(super) fn assemble(
     let (stopping, stopping_seen) = watch::channel(false);
     let (incarnation, incarnation_seen) = watch::channel(IncarnationState::at_start(prepared.other_life.clone()));
     let (events, event_runner) = EventHook::new(&config.node_name, config.on_event.as_deref());
+    let agreement = AgreementService::load(&data);
     let context = Arc::new(ServerContext {
         metrics: EtcdMetrics::new(&config, handle.watch()),
         copied_tokens: CopiedTokens::load(&config, &data),
@@ -138,6 +143,7 @@ pub(super) fn assemble(
         stopping: stopping_seen,
         scheduler: Scheduler::default(),
         faults: OwnFaults::default(),
+        agreement,
         copied: Mutex::default(),
         separate_cluster: Mutex::default(),
         unapplied_change: prepared.kept_host.map(|kept| kept.problem).or(prepared.postponed_upgrade),
@@ -309,7 +315,12 @@ fn start_incarnation_tasks(
 ) {
     let cluster = state.cluster.clone();
     let restore = state.restore.clone();
-    let maintenance_mode = state.maintenance_mode.clone();
+    let monitor = MonitorInputs {
+        snapshots: state.snapshots.clone(),
+        view: state.view.clone(),
+        maintenance_mode: state.maintenance_mode.clone(),
+        is_to_compare,
+    };
     let context = state.context.clone();
     tasks.spawn("restore", decide::run_task(restore.clone(), undecided));
     let again = incarnation.clone();
@@ -319,7 +330,8 @@ fn start_incarnation_tasks(
         restore.wait_until_decided().await;
         // All futures run until the server stops.
         tokio::select! {
-            () = reset_watch::run(cluster, maintenance_mode, incarnation, is_to_compare) => {}
+            () = reset_watch::run(cluster, incarnation) => {}
+            () = Box::pin(agreement::monitor::run(monitor, again.clone())) => {}
             () = start::separate_cluster::watch(context.clone(), again.clone()) => {}
             () = start::clone_detection::watch(context, again) => {}
         }
@@ -375,6 +387,7 @@ fn start_services(
     tasks.spawn("uploads", upload_queue::run(state.snapshots.clone()));
     tasks.spawn("key-files", key_files::run(state.snapshots.clone()));
     tasks.spawn("key-lists", key_lists::run(state.snapshots.clone(), commands));
+    tasks.spawn("doubts", doubts::run(state.snapshots.clone()));
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
 
     let decided = || {

@@ -20,6 +20,7 @@ use quorate_etcd::cluster::record_file::{RecordInput, RecordOutcome, WrongCluste
 use quorate_etcd::log_line;
 use quorate_pki::{CaSource, CertificateStatus, EtcdState};
 use quorate_plan::cluster_record::DistrustCause;
+use quorate_services::agreement::failed_start::{self, FailedStartOutcome};
 use quorate_services::cluster::reset_watch;
 use quorate_services::cluster::reset_watch::IncarnationState;
 use quorate_services::members::leader;
@@ -59,6 +60,8 @@ pub(crate) enum EffectOutcome {
     /// The data was examined because etcd keeps failing. The value is `None` if the data is the cause and the next
     /// start will replace it. Otherwise it is the error to exit with.
     DataExamined(Option<Box<ErrorReport>>),
+    /// etcd's check at startup has failed, but this member is not known to be the wrong member.
+    PeerDiffers,
     /// This member was removed from the cluster.
     MemberRemoved(Box<RemovedFromCluster>),
     /// The configuration was read again for a reload.
@@ -162,6 +165,22 @@ impl EffectRunner {
                 Some(Box::new(failure))
             };
             EffectOutcome::DataExamined(failure)
+        });
+    }
+
+    /// Finds out whether this member or a peer is wrong, after etcd's check at startup has ended with `failure`.
+    pub(crate) fn compare_with_peers(&mut self, state: &Arc<ServerState>, failure: ErrorReport) {
+        let state = state.clone();
+        self.running.spawn(async move {
+            if reset_watch::survey_once(&state.cluster, false).await == IncarnationState::Outdated {
+                return EffectOutcome::DataExamined(None);
+            }
+            match Box::pin(failed_start::examine(&state.context, &state.view)).await {
+                Ok(FailedStartOutcome::Replace) => EffectOutcome::DataExamined(None),
+                Ok(FailedStartOutcome::StartUnchecked) => EffectOutcome::PeerDiffers,
+                Ok(FailedStartOutcome::StayDown) => EffectOutcome::DataExamined(Some(Box::new(failure))),
+                Err(error) => EffectOutcome::DataExamined(Some(Box::new(error.to_report()))),
+            }
         });
     }
 

@@ -18,6 +18,7 @@ use quorate_etcd::child::process;
 use quorate_etcd::cluster::external_record::ExternalRecord;
 use quorate_pki::CertificateExpiry;
 use quorate_recovery::data_lock::lock_data;
+use quorate_services::agreement::state::AgreementService;
 use quorate_services::cluster::directory::ServerDirectory;
 use quorate_services::cluster::reset_watch::IncarnationState;
 use quorate_services::condition::LoggedProblems;
@@ -126,6 +127,7 @@ fn assemble(
     let (commands, commands_seen) = mpsc::channel(1);
     let (events, event_runner) = EventHook::new(&config.node_name, config.on_event.as_deref());
 
+    let agreement = AgreementService::load(&data);
     let context = Arc::new(ServerContext {
         metrics: EtcdMetrics::new(&config, handle.watch()),
         copied_tokens: CopiedTokens::load(&config, &data),
@@ -147,6 +149,7 @@ fn assemble(
         events,
         scheduler: Scheduler::default(),
         faults: OwnFaults::default(),
+        agreement,
         copied: Mutex::default(),
         separate_cluster: Mutex::default(),
         unapplied_change: None,

@@ -386,6 +386,9 @@ impl Launcher {
                 }
             }
             EffectOutcome::DataExamined(None) => return self.start_again("this server's data is outdated or damaged"),
+            EffectOutcome::PeerDiffers => {
+                return self.start_again("another member's data differs, and no quorum contradicts this member");
+            }
             EffectOutcome::DataExamined(Some(failure)) => {
                 self.failure.get_or_insert((*failure).into());
                 return self.stop.handle_event(ShutdownEvent::Failure);
@@ -479,6 +482,11 @@ impl Launcher {
                             "etcd exited because its member was removed from the cluster"
                         );
                         self.effects.find_removal_reason(&self.state);
+                        return ShutdownAction::None;
+                    }
+
+                    if failure.code == ErrorCode::CopiesDiffer {
+                        self.effects.compare_with_peers(&self.state, failure);
                         return ShutdownAction::None;
                     }
 

@@ -69,6 +69,10 @@ pub const EVENTS: &[(&str, &str)] = &[
     ),
     ("etcd-exited", "etcd exited unexpectedly and will be restarted. `exit` is its exit status."),
     ("etcd-removed", "etcd exited because its member was removed from the cluster. It will not be restarted."),
+    (
+        "member-differs",
+        "The data of the member `member` on `node` differs from a quorum's, so its recent backups are no longer used.",
+    ),
     ("member-removed", "The member `id` on `node` was removed from the cluster."),
     ("member-promoted", "The learner `id` on `node` has caught up and is now a voter."),
     (

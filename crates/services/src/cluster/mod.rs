@@ -11,9 +11,8 @@
 //! | Moves | `moved` registers a new address, and `inactive_peers` corrects etcd's view of a restarted peer |
 //! | Monitoring | `fault_check` checks the local member, `poll` queries all servers, and `view` keeps the result |
 //! | Surveys | `survey` tells another server whether its data is still current |
-//! | Divergence | `reset_watch` detects a reset on another server, and `corruption` a member whose data differs |
+//! | Divergence | `reset_watch` detects a reset on another server |
 
-pub mod corruption;
 pub mod directory;
 pub mod error;
 pub mod fault_check;

@@ -6,8 +6,7 @@
 //! Conversely, this server may keep its quorum while a partitioned server is reset. It therefore records its quorum
 //! regularly in `cluster.json`, so that this side keeps its data when it next starts (see `quorate_plan::rejoin`).
 //!
-//! The same task compares this member's data with the other voters' data, and handles the CORRUPT alarm. It never
-//! replaces data itself. It publishes an `IncarnationState`, and the launcher acts on that.
+//! This task never replaces data itself. It publishes an `IncarnationState`, and the launcher acts on that.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,9 +15,8 @@ use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::random::with_jitter;
 use quorate_base::{clock, faults, log_failure};
-use quorate_etcd::client::MemberHealth;
 use quorate_etcd::cluster::record_file;
-use quorate_plan::cluster_record::{ClusterRecord, DistrustCause};
+use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::membership::ListedMember;
 use quorate_plan::rejoin;
 use quorate_plan::rejoin::{DivergedCluster, LocalMemberState, RejoinDecision, SurveyRequest};
@@ -26,15 +24,12 @@ use quorate_recovery::survey;
 use quorate_recovery::survey::ClusterSurvey;
 use tokio::sync::watch;
 
-use crate::cluster::corruption;
-use crate::cluster::corruption::{CORRUPT_ALARM, HashComparison, compare_with_others};
 use crate::cluster::service::ClusterService;
 use crate::context::ServerContext;
-use crate::maintenance_mode::MaintenanceModeService;
 
 /// Interval between surveys while this server has a quorum.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between surveys without a quorum, during a CORRUPT alarm, or while another incarnation is being served.
+/// Interval between surveys without a quorum, or while another incarnation is being served.
 const URGENT_SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between surveys while servers of an earlier incarnation have not rejoined, because they may still be
 /// serving that incarnation.
@@ -46,8 +41,6 @@ const QUORUM_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_QUORUM_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a shutdown waits to confirm the quorum one last time.
 const LAST_QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of attempts to compare the members' data after a start, while the result is inconclusive.
-const MAX_COMPARISONS: u32 = 10;
 
 /// Whether this server belongs to the current incarnation of its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -108,18 +101,10 @@ impl IncarnationState {
 }
 
 /// Records the quorum and surveys the other servers until the server stops, and publishes the result to `state`.
-///
-/// If `is_to_compare` is true, this member's data is also compared with the other voters' data after the start.
-/// Maintenance mode postpones that comparison.
-pub async fn run(
-    service: Arc<ClusterService>,
-    maintenance_mode: Arc<MaintenanceModeService>,
-    state: watch::Sender<IncarnationState>,
-    is_to_compare: bool,
-) {
+pub async fn run(service: Arc<ClusterService>, state: watch::Sender<IncarnationState>) {
     tokio::select! {
         () = Box::pin(record_quorum_periodically(service.clone())) => {}
-        () = Box::pin(watch_incarnations(service, maintenance_mode, state, is_to_compare)) => {}
+        () = Box::pin(watch_incarnations(service, state)) => {}
     }
 }
 
@@ -201,24 +186,14 @@ async fn record_quorum(
     Ok(blocking(move || record_file::record_quorum(&data, &cluster_id, at, Some(applied), &later)).await??)
 }
 
-async fn watch_incarnations(
-    service: Arc<ClusterService>,
-    maintenance_mode: Arc<MaintenanceModeService>,
-    state: watch::Sender<IncarnationState>,
-    is_to_compare: bool,
-) {
+async fn watch_incarnations(service: Arc<ClusterService>, state: watch::Sender<IncarnationState>) {
     let mut health = service.context.health.clone();
-    let mut comparisons = if is_to_compare { MAX_COMPARISONS } else { 0 };
     let with_quorum = faults::tunable("QUORATE_TEST_LIVES_MS", SURVEY_INTERVAL);
 
     loop {
-        let facts = health.borrow_and_update().facts().ok().cloned();
-        let has_quorum = facts.is_some();
-        let is_corrupt = |facts: &&MemberHealth| facts.alarms.iter().any(|alarm| alarm == CORRUPT_ALARM);
-        let corrupt = facts.as_ref().filter(is_corrupt);
-
+        let has_quorum = health.borrow_and_update().facts().is_ok();
         let interval = match load_cluster_record(&service).await {
-            _ if !has_quorum || corrupt.is_some() => URGENT_SURVEY_INTERVAL,
+            _ if !has_quorum => URGENT_SURVEY_INTERVAL,
             // An operator is resolving the conflict, so poll often to notice when it ends.
             _ if state.borrow().competing_cluster().is_some() => URGENT_SURVEY_INTERVAL,
             Some(record) if !record.former_servers.is_empty() => with_quorum.min(POST_RESET_SURVEY_INTERVAL),
@@ -232,74 +207,17 @@ async fn watch_incarnations(
             },
         }
 
-        let found = match (corrupt, &facts) {
-            // This also runs in maintenance mode, because the alarm blocks all writes, including the write that ends
-            // the mode.
-            (Some(facts), _) if service.context.unmanaged_members().is_empty() => {
-                check_corruption(&service, facts).await
-            }
-            _ if maintenance_mode.pauses_repairs().await => survey_once(&service, has_quorum).await,
-            (None, Some(facts)) if comparisons > 0 => {
-                let compared = compare_or_distrust_data(&service, facts, DistrustCause::Comparison).await;
-                comparisons = if matches!(compared, Ok(HashComparison::Same | HashComparison::SameOnAll)) {
-                    0
-                } else {
-                    comparisons - 1
-                };
-                match compared {
-                    Ok(HashComparison::Differs) => IncarnationState::Outdated,
-                    _ => survey_once(&service, has_quorum).await,
-                }
-            }
-            _ => survey_once(&service, has_quorum).await,
-        };
+        let found = survey_once(&service, has_quorum).await;
 
+        // Another task may have asked for the data to be replaced in the meantime.
         state.send_if_modified(|state| {
-            let is_new = *state != found;
-            *state = found;
+            let is_new = *state != found && *state != IncarnationState::Outdated;
+            if is_new {
+                *state = found;
+            }
             is_new
         });
     }
-}
-
-/// Compares the members' data. If this member's data differs, it is marked as distrusted in the cluster record, so that
-/// the next start replaces it.
-async fn compare_or_distrust_data(
-    service: &ClusterService,
-    facts: &MemberHealth,
-    cause: DistrustCause,
-) -> Result<HashComparison, AppError> {
-    let compared = compare_with_others(service, facts).await?;
-    if compared == HashComparison::Differs {
-        let data = service.context.data.clone();
-        let alarm = if cause == DistrustCause::CorruptAlarm { " (etcd's alarm CORRUPT)" } else { "" };
-        let why = format!("the data of this member differs from that of all others{alarm}");
-        blocking(move || record_file::mark_distrusted(&data, cause, &why)).await??;
-    }
-    Ok(compared)
-}
-
-/// Handles an active CORRUPT alarm. If this member's data differs, it is marked for replacement. If no faulty member
-/// remains, the alarm is disarmed.
-async fn check_corruption(service: &ClusterService, facts: &MemberHealth) -> IncarnationState {
-    let checked = async {
-        let compared = compare_or_distrust_data(service, facts, DistrustCause::CorruptAlarm).await?;
-        if compared == HashComparison::Differs {
-            return Ok(IncarnationState::Outdated);
-        }
-        if corruption::disarm_resolved_alarms(service, facts, compared).await? {
-            tracing::warn!(
-                event = "alarm-cleared",
-                "disarmed the CORRUPT alarm, because the affected member was replaced or all voting members have the \
-                 same data"
-            );
-        }
-        Ok::<_, AppError>(IncarnationState::Present)
-    };
-    checked.await.unwrap_or_else(|failure| {
-        log_failure!(warn, failure.to_report(), "cannot compare the members' data");
-        IncarnationState::Present
-    })
 }
 
 /// Loads the cluster record. Read errors are ignored here because they are reported elsewhere.

@@ -20,7 +20,8 @@ use crate::retry::{AttemptOutcome, SNAPSHOT_BACKOFF, retry_while_serving};
 use crate::snapshots::manage;
 use crate::snapshots::save::{SaveCommand, save_in_background};
 use crate::snapshots::service::{
-    DRILL_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, SnapshotService, UPGRADE_REASON, dir, owner,
+    DRILL_REASON, INITIAL_UPLOAD_REASON, REPAIR_REASON, RESTORE_REASON, ROTATION_REASON, SnapshotService,
+    UPGRADE_REASON, dir, owner,
 };
 use crate::token::{ReplacedSeals, TokenService};
 
@@ -36,6 +37,7 @@ pub(super) enum SnapshotEvent {
     Upgrade,
     EmptyBucket,
     FailedDrill,
+    Repair,
 }
 
 /// Takes a snapshot after `quorate restore` has set up a new machine. Until then, the bucket has nothing that shows
@@ -87,7 +89,7 @@ pub async fn after_upgrade(service: Arc<SnapshotService>, decided: impl Future<O
     }
 }
 
-async fn retry<F: Future<Output = AttemptOutcome>>(
+pub(super) async fn retry<F: Future<Output = AttemptOutcome>>(
     service: &SnapshotService,
     backoff: Backoff,
     attempt: impl FnMut() -> F,
@@ -121,6 +123,7 @@ async fn attempt_then(
         SnapshotEvent::Upgrade => "with the new etcd version",
         SnapshotEvent::EmptyBucket => "for the empty bucket",
         SnapshotEvent::FailedDrill => "after the failed drill",
+        SnapshotEvent::Repair => "of the repaired member",
     };
     log_failure!(warn, report, "cannot take a snapshot {purpose}; retrying");
     AttemptOutcome::Failed
@@ -135,6 +138,7 @@ async fn back_up(service: &Arc<SnapshotService>, event: SnapshotEvent) -> Result
         SnapshotEvent::Upgrade => (NamePrefix::after_upgrade(), UPGRADE_REASON),
         SnapshotEvent::EmptyBucket => (NamePrefix::initial_upload(), INITIAL_UPLOAD_REASON),
         SnapshotEvent::FailedDrill => (NamePrefix::after_drill(), DRILL_REASON),
+        SnapshotEvent::Repair => (NamePrefix::after_repair(), REPAIR_REASON),
     };
 
     let config = service.settings();

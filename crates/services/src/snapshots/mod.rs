@@ -9,6 +9,7 @@ pub mod after_event;
 pub mod archive;
 pub mod bucket_watch;
 pub mod contents;
+pub mod doubts;
 pub mod drill;
 pub mod key_files;
 pub mod key_lists;

@@ -17,18 +17,17 @@ use quorate_base::{clock, host, log_failure};
 use quorate_config::options::DEFAULT_DATA_DIR;
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::client::{ClientError, EtcdClient, HealthError, SourceMemberStatus};
+use quorate_plan::doubt::DoubtMark;
 use quorate_plan::snapshot_name::{NamePrefix, ON_DEMAND};
 use quorate_plan::timeout;
+use quorate_snapshot::doubt;
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::save::SaveError;
 use quorate_snapshot::save::request::{LiveSource, SaveRequest};
 use quorate_snapshot::{dir, save, share};
 use quorate_sql::datastore;
 
-use crate::snapshots::service::{
-    DRILL_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, SnapshotService, UPGRADE_REASON, dir,
-    refresh_history,
-};
+use crate::snapshots::service::{EVENT_REASONS, SnapshotService, dir, refresh_history};
 use crate::snapshots::uploads::attempt::UploadError;
 use crate::token;
 
@@ -184,8 +183,7 @@ async fn save_and_record_outcome(
 
     // Snapshots that are saved to another directory are not part of this node's history.
     let counts_for_history = command.dir.is_none();
-    let is_background = [DRILL_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON]
-        .contains(&command.reason);
+    let is_background = EVENT_REASONS.contains(&command.reason);
     let interruption = if is_background { "another operation needs the database" } else { "client disconnected" };
 
     let (done, is_late) = {
@@ -324,7 +322,7 @@ async fn build_request_and_save(
         job: job.clone(),
     };
 
-    let manifest = match external.cloned() {
+    let mut manifest = match external.cloned() {
         Some(external) => {
             let progress = job.step_reporter(SAVING_STEP);
             let save = async move |request| quorate_snapshot::external::save(&external.etcd, request, progress).await;
@@ -339,6 +337,15 @@ async fn build_request_and_save(
     }
 
     let path = request.dir.join(&manifest.name);
+    if request.reason != ARCHIVE_BASE && service.context.agreement.state.borrow().is_marked() {
+        // The member is still wrong, however old its marks are.
+        let found_ms = clock::unix_millis(clock::now());
+        let marks = service.context.agreement.marks().into_iter();
+        let marks: Vec<DoubtMark> = marks.map(|mark| DoubtMark { found_ms, ..mark }).collect();
+        let file = path.clone();
+        manifest = blocking(move || doubt::flag_file(&file, &marks)).await??.unwrap_or(manifest);
+    }
+
     if is_own_dir && request.reason == ON_DEMAND && service.settings().links_plain_names {
         let is_standard = service.context.data.root() == Path::new(DEFAULT_DATA_DIR);
         tokio::task::block_in_place(|| link_for_rke1(&request.dir, &manifest, is_standard));

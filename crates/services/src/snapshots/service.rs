@@ -54,6 +54,11 @@ pub(crate) const RESTORE_REASON: &str = "after-restore";
 pub(crate) const INITIAL_UPLOAD_REASON: &str = "initial-upload";
 /// The `reason` in the manifest of a snapshot that is taken after a drill has found a damaged backup.
 pub(crate) const DRILL_REASON: &str = "after-drill";
+/// The `reason` in the manifest of a snapshot that is taken after a member's wrong data has been replaced.
+pub(crate) const REPAIR_REASON: &str = "after-repair";
+/// The reasons of the snapshots that follow an event.
+pub(crate) const EVENT_REASONS: [&str; 6] =
+    [DRILL_REASON, INITIAL_UPLOAD_REASON, REPAIR_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON];
 
 /// How long a status request waits for the snapshots to be listed again.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -321,6 +326,7 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
     };
 
     let plain = all.iter().filter(|listed| !appears_encrypted(&listed.name, listed.is_encrypted())).count();
+    let has_local_snapshots = !all.is_empty();
     let trust = ListingTrust::of(&all);
     let listed = credible(trust.filter(all));
 
@@ -336,6 +342,7 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
 
     // Also consider the last upload, because `etcd-s3-only` leaves no local copy.
     let uploaded = service.uploads.last().map(|last| last.manifest);
+    let has_snapshots = has_local_snapshots || uploaded.is_some();
     let last_scheduled = uploaded
         .as_ref()
         .filter(|manifest| is_scheduled(manifest))
@@ -350,6 +357,7 @@ pub(crate) fn refresh_history(service: &SnapshotService) {
     let last_verified = good(&listed).filter_map(|manifest| Some(manifest.verification.as_ref()?.at.clone())).max();
 
     service.update_history(|history| {
+        history.has_snapshots = has_snapshots;
         history.last_good = last_good;
         history.last_scheduled = last_scheduled;
         history.last_verified = last_verified;
@@ -384,6 +392,8 @@ pub(crate) fn run_on_failure(service: &SnapshotService, report: ErrorReport) {
 /// A summary of recent and upcoming snapshots, for the status and metrics.
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotHistory {
+    /// True if the directory has any snapshot or the server has uploaded one, whether or not it is still good.
+    pub has_snapshots: bool,
     /// The newest good snapshot in the directory, regardless of which server took it, or the last upload if that is
     /// newer.
     pub last_good: Option<Manifest>,

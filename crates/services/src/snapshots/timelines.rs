@@ -30,8 +30,10 @@ use quorate_snapshot::store::locate::SnapshotLocator;
 use quorate_snapshot::store::s3::store::S3Store;
 use tokio::time::sleep;
 
+use crate::agreement::guard;
+use crate::agreement::marks;
 use crate::cluster::view::ViewService;
-use crate::snapshots::archive::compare::leave_timeline;
+use crate::snapshots::archive::compare::{leave_timeline, require_current_listing};
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::bucket_watch::evidence::served_timeline;
 use crate::snapshots::machine::{configured_record, note_machine};
@@ -193,14 +195,17 @@ async fn write_record(service: &SnapshotService, record: TimelineRecord) -> Resu
     Ok(())
 }
 
-/// Records that `timeline` lacks the writes after `shared`. This must precede its first file, which would otherwise
-/// seem to replace those writes. The rollback of an external etcd is tracked with holds instead.
+/// Records that `timeline` lacks the writes after `shared`, if a quorum shares this member's revision. This must
+/// precede its first file, which would otherwise seem to replace those writes. The rollback of an external etcd is
+/// tracked with holds instead.
 pub(crate) async fn record_fork(
     service: &SnapshotService,
     timeline: &Timeline,
     shared: ArchivePoint,
     cause: DivergenceCause,
 ) -> Result<(), AppError> {
+    guard::require_confirmed(&service.context).await?;
+
     let node = &service.context.config.node_name;
     let revision = shared.revision;
     if service.context.external.is_none() {
@@ -301,6 +306,7 @@ impl TimelineKeeper {
     ) -> Result<Duration, AppError> {
         let ServedTimelines { pending, machine_start, unchecked_start, .. } = note_served(service, timeline).await?;
         if chooses_timeline(service) && !self.has_caught_up && self.unchecked_start.is_none() {
+            guard::require_uncontradicted(&service.context).await?;
             let time_ms = clock::unix_millis(clock::now());
             let point =
                 ArchivePoint { timeline: timeline.clone(), revision: connect(service).await?.revision().await? };
@@ -311,6 +317,8 @@ impl TimelineKeeper {
         let locator = locator(service, &timeline.cluster_id)?;
         let node = &service.context.config.node_name;
         let mut catalog = locator.catalog().await?;
+        marks::add_stored(&service.context, [&catalog.local_records[..], &catalog.bucket_records].concat()).await?;
+
         let copied_at = catalog.copied_at(timeline);
         if copied_at.is_some() {
             leave_timeline(service, timeline);
@@ -450,6 +458,8 @@ async fn timeline_without_archive(
     if let Some(followed) = timeline_of_members(view, &timeline.cluster_id).filter(|theirs| theirs > timeline) {
         return Ok(Some(followed));
     }
+
+    require_current_listing(service, &catalog.facts)?;
 
     let next = graph.unused_after(timeline);
     let cause = if copied_at.is_some() { DivergenceCause::Copied } else { DivergenceCause::WentBack };

@@ -63,7 +63,13 @@ diagnostic! { ArchiveError {
     Self::TooManySegments(_) => RequestRefused(
         "use a snapshot instead, and take snapshots more often. To list them, run: quorate etcd-snapshot ls"
     ),
-    Self::Damaged(_) | Self::Mismatch { .. } => ChangesCorrupt(
+    Self::Mismatch { snapshot, .. } => ChangesCorrupt(
+        "keep all files, because either the snapshot or the archive and its older base can be wrong. To find out, \
+         export the snapshot's revision from another server's own archive: quorate etcd-snapshot export @REVISION FILE \
+         --etcd-s3=false. Then compare: quorate etcd-snapshot diff {snapshot} FILE. If they differ, the snapshot is \
+         wrong, so move it out of the backups. Either way, check the members: quorate etcdctl endpoint hashkv --cluster"
+    ),
+    Self::Damaged(_) => ChangesCorrupt(
         "take a snapshot now, so that later moments do not depend on these files: quorate etcd-snapshot save. Then \
          move the damaged files out of the archive, but keep them"
     ),

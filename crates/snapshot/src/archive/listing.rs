@@ -1,5 +1,6 @@
 //! Turns the files that were found in the stores into an index. While signatures are enforced, only validly signed
 //! files enter the index, so a planted file cannot affect any decision. `quorate_plan::archive::trust` has the rules.
+//! The files of a member that had wrong data are left out too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,8 +11,10 @@ use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::trust::{self, SignedFile};
 use quorate_plan::authenticity::{self, SignatureState, SignedBackup};
+use quorate_plan::doubt::DoubtMark;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 
+use crate::doubt;
 use crate::list::{ListedSnapshot, SnapshotStatus};
 use crate::protection::keyring::{self, BackupKeys};
 
@@ -68,8 +71,10 @@ pub struct ArchiveListing {
     pub is_enforced: bool,
     /// The files that do not count.
     pub ignored: ArchiveIndex,
-    /// Describes each file in `ignored`.
+    /// Describes each file that is in `ignored` because of its signature.
     pub doubts: Vec<IgnoredFile>,
+    /// The segments that are in `ignored` because their member had wrong data.
+    pub doubtful_segments: Vec<StoredSegment>,
 }
 
 /// What an earlier listing has shown about the rest of a store. It decides how a part of that store is judged.
@@ -78,6 +83,8 @@ pub struct KnownFiles {
     pub is_enforced: bool,
     /// The segments that count.
     pub segments: Vec<StoredSegment>,
+    /// The marks on the members that had wrong data.
+    pub marks: Vec<DoubtMark>,
 }
 
 fn segment_facts(segment: &StoredSegment, signature: SignatureState) -> SignedFile<'_> {
@@ -105,7 +112,8 @@ impl UncheckedListing {
     pub(crate) fn add_snapshots(&mut self, all: Vec<ListedSnapshot>, is_local: bool, is_archive_base: bool) {
         let to_base = |listed: &ListedSnapshot| {
             let manifest = listed.manifest.as_ref()?;
-            if !is_usable(listed) {
+            // A doubtful base is set aside later, so that it still expires.
+            if !is_usable(listed) && !listed.is_doubtful() {
                 return None;
             }
 
@@ -151,9 +159,15 @@ impl UncheckedListing {
         ArchiveListing { index, snapshots: self.snapshots, ..ArchiveListing::default() }
     }
 
-    /// Checks the signatures, and sets aside the files that do not count. This blocks.
+    /// Checks the signatures and the marks, and sets aside the files that do not count. This blocks.
     #[must_use]
     pub fn check(self, known: &KnownFiles) -> ArchiveListing {
+        let mut listing = self.check_signatures(known);
+        listing.set_aside_doubtful(&known.marks);
+        listing
+    }
+
+    fn check_signatures(self, known: &KnownFiles) -> ArchiveListing {
         let settings = keyring::settings();
         let has_encrypted = self.segments.iter().any(|segment| segment.name.is_encrypted)
             || self.snapshots.iter().any(|found| found.listed.is_encrypted());
@@ -199,6 +213,24 @@ impl UncheckedListing {
 }
 
 impl ArchiveListing {
+    /// Moves the doubtful segments and bases from the index to the ignored files, and flags the doubtful snapshots.
+    pub(crate) fn set_aside_doubtful(&mut self, marks: &[DoubtMark]) {
+        let is_doubtful = |one: &mut StoredSegment| marks.iter().any(|mark| mark.covers_segment(&one.name));
+        let segments: Vec<StoredSegment> = self.index.segments.extract_if(.., is_doubtful).collect();
+        self.ignored.segments.extend(segments.iter().cloned());
+        self.doubtful_segments.extend(segments);
+
+        for found in &mut self.snapshots {
+            doubt::flag(marks, &mut found.listed);
+            if found.listed.is_doubtful()
+                && let Some(base) = found.base.take()
+            {
+                self.index.bases.retain(|other| *other != base);
+                self.ignored.bases.push(base);
+            }
+        }
+    }
+
     fn add_doubt(&mut self, shown: String, timeline: &Timeline, revision: i64, facts: SignedBackup, why: &'static str) {
         let SignedBackup { signature, is_encrypted, .. } = facts;
         self.doubts.push(IgnoredFile { shown, timeline: timeline.clone(), revision, signature, is_encrypted, why });
@@ -265,16 +297,17 @@ pub struct SegmentCheck {
     bases: Vec<BaseSnapshot>,
     /// The first segments that the current token has signed, as far as they have been listed.
     segments: Vec<StoredSegment>,
+    marks: Vec<DoubtMark>,
 }
 
 impl SegmentCheck {
-    pub(crate) fn new(listing: &ArchiveListing, keys: Arc<BackupKeys>) -> Self {
+    pub(crate) fn new(listing: &ArchiveListing, keys: Arc<BackupKeys>, marks: Vec<DoubtMark>) -> Self {
         let is_current = |found: &&FoundSnapshot| keys.describe(&found.listed).signature == SignatureState::Current;
         let signed = listing.snapshots.iter().filter(is_current);
         let bases =
             if listing.is_enforced { signed.filter_map(|found| found.base.clone()).collect() } else { Vec::new() };
 
-        let mut check = Self { keys, is_enforced: listing.is_enforced, bases, segments: Vec::new() };
+        let mut check = Self { keys, is_enforced: listing.is_enforced, bases, segments: Vec::new(), marks };
         check.remember_first(&listing.index.segments);
         check
     }
@@ -295,6 +328,12 @@ impl SegmentCheck {
 
     /// Divides `page` into the segments that count and those that do not.
     pub(crate) fn split(&mut self, page: Vec<StoredSegment>) -> ArchiveListing {
+        let mut listing = self.split_by_signature(page);
+        listing.set_aside_doubtful(&self.marks);
+        listing
+    }
+
+    fn split_by_signature(&mut self, page: Vec<StoredSegment>) -> ArchiveListing {
         let mut listing = ArchiveListing { is_enforced: self.is_enforced, ..ArchiveListing::default() };
         if !self.is_enforced {
             listing.index.segments = page;

@@ -152,6 +152,10 @@ impl ArchiveReader {
             }
         }
 
+        if !query.is_named {
+            self.note_doubtful(query);
+        }
+
         let may_need_newer_token = |file: &IgnoredFile| {
             file.signature == SignatureState::UnknownKey
                 && query.history.past.iter().any(|timeline| timeline.cluster_id == file.timeline.cluster_id)
@@ -176,6 +180,13 @@ impl ArchiveReader {
         }
 
         Ok(end)
+    }
+
+    /// Casts doubt on the end of the archive, if only a member with wrong data has backed up the later writes.
+    fn note_doubtful(&mut self, query: &MomentQuery<'_>) {
+        if !matches!(query.freshness, ArchiveFreshness::Current) {
+            self.doubt = self.catalog.doubtful_shortfall(&query.history).map(|report| report.message);
+        }
     }
 
     /// Lists the segments around `at_ms`, and returns the timeline that was being written then.
@@ -327,6 +338,7 @@ impl ArchiveReader {
                 let end = zoned_time(index.last_written_ms(&timeline));
                 let known = self.last_recorded_revision(&timeline);
                 self.is_past_end = true;
+                self.note_doubtful(query);
                 if known > point.revision {
                     self.doubt = Some(format!("the archive ends at {end}, and lacks revisions {next} to {known}"));
                 } else {

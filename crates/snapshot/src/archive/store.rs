@@ -15,6 +15,7 @@ use quorate_base::job::blocking;
 use quorate_base::{durable, host};
 use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
 use quorate_plan::archive::name::{SegmentName, Timeline};
+use quorate_plan::doubt::DoubtMark;
 
 use crate::archive::error::ArchiveError;
 use crate::archive::listing::{ArchiveListing, KnownFiles, UncheckedListing, is_usable};
@@ -30,7 +31,7 @@ use crate::store::s3::send::send_snapshot;
 use crate::store::s3::store::S3Store;
 use crate::store::s3::upload::MultipartState;
 use crate::store::s3::{download, listing};
-use crate::{list, manifest};
+use crate::{doubt, list, manifest};
 
 /// The name of the archive's directory, and of its folder in the bucket.
 pub const ARCHIVE_DIR: &str = ".changes";
@@ -90,7 +91,12 @@ impl LocalArchive {
 
     /// Lists the segments and the snapshots. It is empty if the directory does not exist.
     pub fn list(&self) -> Result<ArchiveListing, WriteError> {
-        Ok(self.list_unchecked()?.check(&KnownFiles::default()))
+        self.list_without(Vec::new())
+    }
+
+    /// Like [`Self::list`], but sets aside the files that `marks` make doubtful.
+    pub fn list_without(&self, marks: Vec<DoubtMark>) -> Result<ArchiveListing, WriteError> {
+        Ok(self.list_unchecked()?.check(&KnownFiles { marks, ..KnownFiles::default() }))
     }
 
     pub(crate) fn list_unchecked(&self) -> Result<UncheckedListing, WriteError> {
@@ -159,7 +165,7 @@ impl LocalArchive {
             // Another server that shares the directory may be about to write the manifest.
             let age = quorate_base::clock::unix_seconds(quorate_base::clock::now()).saturating_sub(listed.created);
             let is_abandoned = age > 3600 && manifest::Manifest::find(&dir, &listed.name) == ManifestState::Absent;
-            if is_abandoned || !is_usable(&listed) {
+            if is_abandoned || !(is_usable(&listed) || listed.is_doubtful()) {
                 durable::remove_file(&dir.join(&listed.name))?;
                 manifest::remove(&dir, &listed.name)?;
             }
@@ -233,6 +239,12 @@ impl BucketArchive {
     #[must_use]
     pub fn store_of(&self, base: &BaseSnapshot) -> S3Store {
         if base.is_archive_base { self.bases() } else { self.0.clone() }
+    }
+
+    /// Flags the snapshots and bases that `marks` make doubtful.
+    pub async fn flag_doubtful(&self, marks: &[DoubtMark]) -> Result<(), AppError> {
+        doubt::flag_in_folder(&self.0, marks).await?;
+        doubt::flag_in_folder(&self.bases(), marks).await
     }
 
     /// Returns the timelines that have segments.

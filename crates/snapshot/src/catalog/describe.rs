@@ -20,6 +20,7 @@ use quorate_plan::start::KnownSnapshot;
 use crate::archive::describe::zoned_second;
 use crate::archive::store::ARCHIVE_DIR;
 use crate::catalog::Catalog;
+use crate::catalog::doubtful::OnlyDoubtful;
 use crate::list::{ListedSnapshot, SnapshotStatus};
 use crate::manifest::METADATA_DIR;
 use crate::store::SnapshotStore as _;
@@ -101,6 +102,9 @@ impl Catalog {
         let data = data.to_owned();
         let revision = point.revision;
         Some(ErrorReport::of(&match self.graph.shortfall(&self.facts, history, point)? {
+            BackupShortfall::Doubtful { node } => {
+                return Some(ErrorReport::of(&OnlyDoubtful { data, revision, node: escape_control(&node) }));
+            }
             BackupShortfall::Discarded => NotNewest::Discarded { data, head: self.describe_timeline(&history.head) },
             BackupShortfall::Gap { known } if known.timeline == point.timeline => {
                 let cover = self.facts.index.cover(&known.timeline, revision + 1, known.revision);
@@ -216,6 +220,7 @@ impl Catalog {
             .map(|history| format!("passed over {}", self.describe_history(&history)))
             .collect();
         lines.extend(crate::archive::listing::describe_ignored(&self.ignored));
+        lines.extend(self.describe_doubtful());
         let unplaced = self.ordinary_snapshots().filter(|(listed, _)| listed.manifest.is_none());
         if let Some((listed, _)) = unplaced.max_by_key(|(listed, _)| listed.created) {
             lines.push(format!("{} has no manifest, so it must be named", escape_control(&listed.name)));

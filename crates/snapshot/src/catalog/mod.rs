@@ -12,6 +12,7 @@
 //! | Link the backups of earlier versions | `authority` |
 //! | Report another history of the same cluster | `conflict` |
 //! | Tell two writers on one timeline apart, or a clone from a move | `branches`, `moves` |
+//! | Account for the backups of a member that had wrong data | `doubtful` |
 //! | Describe an answer, and what it has passed over | `describe` |
 //! | Find what a new machine would restore from the bucket | `safe_point` |
 
@@ -19,6 +20,7 @@ mod authority;
 mod branches;
 mod conflict;
 pub mod describe;
+mod doubtful;
 mod moves;
 mod outline;
 pub mod records;
@@ -60,6 +62,7 @@ use stores::{BucketFiles, LocalFiles};
 
 use crate::archive::listing::{FoundSnapshot, IgnoredFile, KnownFiles, SegmentCheck, is_usable, lineage_of};
 use crate::archive::store::{BucketArchive, LocalArchive};
+use crate::doubt;
 use crate::list::ListedSnapshot;
 use crate::manifest::Manifest;
 use crate::protection::keyring::BackupKeys;
@@ -158,7 +161,8 @@ impl Catalog {
     async fn list(CatalogQuery { dirs, bucket, owner, token, data }: CatalogQuery<'_>) -> Result<Self, AppError> {
         // Read this before the listing, because the server may write its pending records in the meantime.
         let served_in = data.clone();
-        let (served, local) = blocking(move || (served::load(&served_in), stores::list_local(&dirs))).await?;
+        let (served, local) =
+            blocking(move || (served::load(&served_in), stores::list_local(&dirs, &served_in))).await?;
         let is_restore_unrecorded = served.is_restore_unrecorded(&owner.cluster_id);
         let local = local?;
 
@@ -167,7 +171,7 @@ impl Catalog {
         if let Some(connecting) = bucket {
             let listing = async {
                 let bucket = BucketArchive(S3Store::new(connecting.await?, &data));
-                Ok::<_, AppError>((stores::list_bucket(&bucket, &local.listing).await?, bucket))
+                Ok::<_, AppError>((stores::list_bucket(&bucket, &local).await?, bucket))
             };
             let limit = if local.listing.snapshots.is_empty() { Duration::MAX } else { SEARCH_TIMEOUT };
             match tokio::time::timeout(limit, Box::pin(listing)).await {
@@ -193,9 +197,10 @@ impl Catalog {
         token: Option<Secret>,
         data: &DataDir,
     ) -> Self {
-        let LocalFiles { mut listing, records: local_records, directories } = local;
+        let LocalFiles { mut listing, records: local_records, own_marks, mut directories } = local;
         let (remote, bucket) = remote.unzip();
-        let BucketFiles { listing: there, records: bucket_records, objects, cold, listed } = remote.unwrap_or_default();
+        let BucketFiles { listing: there, records: bucket_records, mut objects, cold, listed } =
+            remote.unwrap_or_default();
 
         let reports = bucket_records.iter().filter(|file| file.record.divergence.is_some());
         let signed = reports.filter(|file| file.check_signature(&BackupKeys::load()).is_valid());
@@ -205,7 +210,17 @@ impl Catalog {
         listing.extend(there);
 
         // Check both stores together, so that an encrypted file in either store enforces signatures in both.
-        let listing = listing.check(&KnownFiles::default());
+        let mut listing = listing.check(&KnownFiles::default());
+
+        let mut marks = records::marks_in(local_records.iter().chain(&bucket_records), listing.is_enforced);
+        marks.retain(|mark| !own_marks.contains(mark));
+        marks.extend(own_marks);
+        listing.set_aside_doubtful(&marks);
+        let here = directories.iter_mut().flat_map(|(_, all)| all);
+        for listed in here.chain(objects.iter_mut().map(|object| &mut object.listed)) {
+            doubt::flag(&marks, listed);
+        }
+
         let is_empty = listing.snapshots.is_empty() && local_records.is_empty() && bucket_records.is_empty();
         // Deriving the keys takes time, and would delay the first start of every new server.
         let keys = Arc::new(if is_empty && listing.index.segments.is_empty() {
@@ -213,17 +228,18 @@ impl Catalog {
         } else {
             BackupKeys::load()
         });
-        let check = SegmentCheck::new(&listing, keys.clone());
+        let check = SegmentCheck::new(&listing, keys.clone(), marks.clone());
 
         let to_facts = |found: &FoundSnapshot| {
             let FoundSnapshot { is_local, is_archive_base, .. } = *found;
             Some(SnapshotFacts { is_local, is_archive_base, ..facts_of(&found.listed, &keys)? })
         };
-        let snapshots = listing.snapshots.iter().filter_map(to_facts).collect();
+        let snapshots = listing.snapshots.iter().filter(|found| !found.listed.is_doubtful()).filter_map(to_facts);
+        let snapshots = snapshots.collect();
         let dirs = directories.iter().map(|(dir, _)| dir.display().to_string());
 
         let mut catalog = Self {
-            facts: BackupFacts { snapshots, index: listing.index, ..BackupFacts::default() },
+            facts: BackupFacts { snapshots, index: listing.index, marks, ..BackupFacts::default() },
             graph: TimelineGraph::default(),
             viewer: Viewer::default(),
             choice: HistoryChoice::None,
@@ -251,6 +267,7 @@ impl Catalog {
 
         catalog.add_records();
         catalog.graph = TimelineGraph::new(&catalog.facts);
+        catalog.add_doubtful(&listing.doubtful_segments);
 
         let histories = catalog.graph.histories();
         let is_unsigned = |history: &History| !history.past.iter().any(|timeline| catalog.graph.is_opened(timeline));
@@ -274,6 +291,7 @@ impl Catalog {
 
             let doubt = if self.is_enforced { signature.doubt() } else { None };
             match doubt {
+                None if known.record.doubtful.is_some() => {}
                 None if known.record.reason == RecordReason::Configured => self.settings_records.push(known),
                 None if self.facts.records.contains(&known) => {}
                 None => self.facts.records.push(known),

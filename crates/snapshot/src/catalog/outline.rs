@@ -67,6 +67,7 @@ impl Catalog {
         let now_ms = clock::unix_millis(clock::now());
         let keys: Vec<&str> = self.keys.token_keys().map(|key| key.id().as_str()).collect();
         let trust = if self.is_enforced { keys.join(" ") } else { "all".to_owned() };
+        let trust = self.facts.marks.iter().fold(trust, |trust, mark| format!("{trust} !{}", mark.found_ms));
 
         let file = path.clone();
         let cached: Option<CachedOutline> =

@@ -5,6 +5,7 @@
 //! file.
 
 use std::path::Path;
+use std::time::Duration;
 
 use aws_lc_rs::digest;
 use quorate_base::durable::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE, PathContext as _, WriteError};
@@ -13,6 +14,7 @@ use quorate_base::text::json_file;
 use quorate_base::{durable, host};
 use quorate_pki::backup::BackupSignature;
 use quorate_plan::authenticity::SignatureState;
+use quorate_plan::doubt::DoubtMark;
 use quorate_plan::history::record::TimelineRecord;
 use serde_json::Value;
 
@@ -32,6 +34,8 @@ const MAX_RECORD_BYTES: u64 = 256 << 10;
 /// The first signed field, which keeps the signature of a record from being valid for anything else.
 const SIGNATURE_PURPOSE: &[u8] = b"quorate timeline record 1";
 const ID_HASH_BYTES: usize = 12;
+/// How long a command waits for the marks in a bucket if it can do without them.
+pub const MARKS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file of a record.
 #[derive(Clone, Debug)]
@@ -136,6 +140,29 @@ pub async fn read_bucket(store: &S3Store) -> Result<Vec<RecordFile>, S3Error> {
     let folder = store.subfolder(RECORDS_DIR, "timelines");
     let all = listing::read_json_folder(&folder.bucket, folder.cache.as_deref(), |one| is_record(&one.key, one.size));
     Ok(Box::pin(all).await?.into_iter().filter_map(|(_, value)| RecordFile::parse(value)).collect())
+}
+
+/// Returns the marks in `records`. If `needs_signature` is true, it leaves out those without a valid signature. This
+/// blocks.
+pub fn marks_in<'a>(records: impl IntoIterator<Item = &'a RecordFile>, needs_signature: bool) -> Vec<DoubtMark> {
+    let keys = std::sync::LazyLock::new(BackupKeys::load);
+    let mut marks = Vec::new();
+    for file in records {
+        if let Some(mark) = &file.record.doubtful
+            && !marks.contains(mark)
+            && (!needs_signature || file.check_signature(&keys).is_valid())
+        {
+            marks.push(mark.clone());
+        }
+    }
+    marks
+}
+
+/// Returns the marks in a bucket, whether or not they are signed. It returns none if the bucket cannot be listed in
+/// time, so use it only where a failure must not stop the operator.
+pub async fn try_marks_in_bucket(store: &S3Store) -> Vec<DoubtMark> {
+    let listed = tokio::time::timeout(MARKS_TIMEOUT, Box::pin(read_bucket(store))).await;
+    marks_in(&listed.ok().and_then(Result::ok).unwrap_or_default(), false)
 }
 
 #[cfg(test)]

@@ -147,6 +147,10 @@ impl Catalog {
     }
 
     async fn is_keyless(&self, timeline: &Timeline) -> Option<bool> {
+        if self.facts.doubtful.iter().any(|backup| backup.timeline == *timeline) {
+            return None;
+        }
+
         let mut segments: Vec<StoredSegment> = self.facts.index.segments_of(timeline).cloned().collect();
         segments.retain(|segment| segment.is_local);
         if let Some(bucket) = &self.bucket

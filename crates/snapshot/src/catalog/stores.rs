@@ -6,12 +6,15 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_base::datadir::DataDir;
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
+use quorate_etcd::cluster::agreement_file;
 use quorate_plan::archive::index::StoredSegment;
 use quorate_plan::archive::intervals::{BaseIntervals, END};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::doubt::DoubtMark;
 
 use crate::archive::listing::{KnownFiles, UncheckedListing};
 use crate::archive::store::{BucketArchive, LocalArchive, check_segment_count};
@@ -29,13 +32,15 @@ const MAX_BASELESS_SEGMENTS: usize = 10_000;
 pub(super) struct LocalFiles {
     pub listing: UncheckedListing,
     pub records: Vec<RecordFile>,
+    /// The marks in the data directory, whose records may not have been written yet.
+    pub own_marks: Vec<DoubtMark>,
     /// The snapshots in each directory.
     pub directories: Vec<(PathBuf, Vec<list::ListedSnapshot>)>,
 }
 
 /// Lists `dirs`, of which only the first can have an archive. This blocks.
-pub(super) fn list_local(dirs: &[PathBuf]) -> Result<LocalFiles, AppError> {
-    let mut files = LocalFiles::default();
+pub(super) fn list_local(dirs: &[PathBuf], data: &DataDir) -> Result<LocalFiles, AppError> {
+    let mut files = LocalFiles { own_marks: agreement_file::load(data).marks, ..LocalFiles::default() };
     for dir in dirs {
         let snapshots = if files.directories.is_empty() {
             files.listing = LocalArchive(dir.clone()).list_unchecked()?;
@@ -90,7 +95,7 @@ pub(super) struct BucketFiles {
 }
 
 /// Lists `bucket`. `local` has the local snapshots, which can also be the base of the bucket's segments.
-pub(super) async fn list_bucket(bucket: &BucketArchive, local: &UncheckedListing) -> Result<BucketFiles, AppError> {
+pub(super) async fn list_bucket(bucket: &BucketArchive, local: &LocalFiles) -> Result<BucketFiles, AppError> {
     let store = &bucket.0;
     let of_bases = bucket.bases();
     let (objects, bases, records, timelines) = tokio::try_join!(
@@ -106,10 +111,12 @@ pub(super) async fn list_bucket(bucket: &BucketArchive, local: &UncheckedListing
         objects.iter().chain(&bases).filter(|one| one.object.is_cold).map(|one| one.object.key.clone()).collect();
     listing.add_snapshots(bases.into_iter().map(|base| base.listed).collect(), false, true);
 
-    // A planted base must not hide the segments before it, so check the signatures first.
-    let snapshots = local.snapshots.iter().chain(&listing.snapshots).cloned().collect();
-    let checked = blocking(move || UncheckedListing { segments: Vec::new(), snapshots }.check(&KnownFiles::default()));
-    let checked = checked.await?;
+    // A planted or doubtful base must not hide the segments before it, so check the bases first. A forged mark only
+    // makes this listing longer.
+    let snapshots = local.listing.snapshots.iter().chain(&listing.snapshots).cloned().collect();
+    let marks = [records::marks_in(local.records.iter().chain(&records), false), local.own_marks.clone()].concat();
+    let known = KnownFiles { marks, ..KnownFiles::default() };
+    let checked = blocking(move || UncheckedListing { segments: Vec::new(), snapshots }.check(&known)).await?;
 
     let tail = |timeline: Timeline| {
         let newest = |index| BaseIntervals::of(index, &timeline).tail().map(|tail| *tail.start());

@@ -529,14 +529,15 @@ fn to_retention_candidate(listed: &ListedSnapshot, scope: RetentionScope) -> Ret
         },
         point: manifest.and_then(Manifest::point),
         is_good: listed.status == SnapshotStatus::Good,
-        suspect: reason_to_ignore(listed.status),
+        suspect: reason_to_ignore(listed),
         is_held: listed.is_held(),
     }
 }
 
-/// Returns the reason why retention ignores snapshots with this status, or `None` if they count.
-fn reason_to_ignore(status: SnapshotStatus) -> Option<&'static str> {
-    match status {
+/// Returns the reason why retention ignores a snapshot, or `None` if it counts.
+fn reason_to_ignore(listed: &ListedSnapshot) -> Option<&'static str> {
+    match listed.status {
+        _ if listed.is_doubtful() => Some("ignored because its member had wrong data; delete it if you do not need it"),
         SnapshotStatus::Good | SnapshotStatus::Unverified => None,
         SnapshotStatus::Corrupt => Some("ignored because it is corrupt; delete it, or replace it with a good copy"),
         SnapshotStatus::Changed => Some("ignored because it has changed since it was verified; verify it again"),

@@ -53,7 +53,7 @@ impl SearchLog {
         (self.notify)(SearchNotice::Unseen(failure));
     }
 
-    pub(super) fn warn(&mut self, warnings: impl IntoIterator<Item = String>) {
+    pub(crate) fn warn(&mut self, warnings: impl IntoIterator<Item = String>) {
         for warning in warnings {
             (self.notify)(SearchNotice::Considered(format!("{WARNING_PREFIX}{warning}")));
             self.keep(warning);

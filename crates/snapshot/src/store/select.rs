@@ -165,6 +165,7 @@ fn to_select_candidate(listed: &ListedSnapshot, is_here: bool, owner: &SnapshotO
         revision: manifest.map(|manifest| manifest.revision).filter(|revision| *revision > 0),
         life: manifest.map(Manifest::life).filter(|life| !life.cluster_id.is_empty()),
         health: match listed.status {
+            _ if listed.is_doubtful() => CandidateHealth::Bad("doubtful, because its member had wrong data"),
             SnapshotStatus::Good => CandidateHealth::Good,
             SnapshotStatus::Unverified => CandidateHealth::Unknown("never verified"),
             SnapshotStatus::Changed => CandidateHealth::Unknown("changed since it was verified"),

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use quorate_base::error::{AppError, AppExitCode};
+use quorate_snapshot::doubt;
 use quorate_snapshot::list::ListedSnapshot;
 use serde::Serialize;
 
@@ -76,6 +77,10 @@ impl VerifyResults {
         let item = serde_json::to_value(item).unwrap_or_default();
         if let Err(failure) = check_age(listed, self.max_age) {
             return self.record_failure(item["path"].as_str().unwrap_or_default(), &failure.into());
+        }
+
+        if let Some(warning) = listed.and_then(|listed| doubt::warning(listed.manifest.as_ref()?)) {
+            output::print_stderr(&format!("warning: {warning}\n"));
         }
         self.all.push(item);
         self.summaries.push(summary);

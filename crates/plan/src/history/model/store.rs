@@ -22,6 +22,7 @@ pub struct RecordedChange {
 }
 
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a simulation has a few hundred files")]
 pub enum FileContent {
     Snapshot(SnapshotFacts),
     Segment(SegmentName, Vec<RecordedChange>),

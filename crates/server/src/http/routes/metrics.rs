@@ -25,6 +25,8 @@ use quorate_plan::at_risk::{DataAtRisk, RiskExtent};
 use quorate_plan::condition::HealthCondition;
 use quorate_plan::health::StorageFacts;
 use quorate_recovery::drill::record::DrillRecord;
+use quorate_services::agreement::marks;
+use quorate_services::context::ServerContext;
 use quorate_services::etcd_health::EtcdHealth;
 use quorate_services::snapshots::archive::users;
 use quorate_services::state::ServerState;
@@ -104,7 +106,7 @@ fn register_measurements(registry: &mut Registry, server: &ServerState, wal_fsyn
     register_counter(registry, "log_lines_dropped", help, backlog::dropped_lines());
 
     let health = server.context.health.borrow().clone();
-    register_member_metrics(registry, &health);
+    register_member_metrics(registry, &server.context, &health);
     cluster_status::register_metrics(registry, server);
     register_disk_metrics(registry, &server.storage.borrow());
     if let Some(seconds) = wal_fsync {
@@ -170,7 +172,7 @@ fn register_build_info(registry: &mut Registry, server: &ServerState) {
     );
 }
 
-fn register_member_metrics(registry: &mut Registry, health: &EtcdHealth) {
+fn register_member_metrics(registry: &mut Registry, context: &ServerContext, health: &EtcdHealth) {
     let has_leader = matches!(health, EtcdHealth::Healthy(facts) if facts.leader_id != "0");
     register_gauge(registry, "etcd_has_leader", "1 if the cluster has a leader", None, f64::from(u8::from(has_leader)));
     let alarms = Family::<Labels, Gauge>::default();
@@ -182,8 +184,13 @@ fn register_member_metrics(registry: &mut Registry, health: &EtcdHealth) {
     }
     registry.register("etcd_alarm", "1 if any member has raised this alarm", alarms);
     let EtcdHealth::Healthy(facts) = health else { return };
-    let help = "1 if this server's copy of a shared database differs from another server's";
-    register_gauge(registry, "copies_differ", help, None, f64::from(u8::from(!facts.differing_copies.is_empty())));
+
+    let differs = !facts.differing_copies.is_empty()
+        || !marks::wrong_members(context).is_empty()
+        || !marks::split_nodes(context).is_empty();
+    let help = "1 if two servers have different data";
+    register_gauge(registry, "copies_differ", help, None, f64::from(u8::from(differs)));
+
     #[allow(clippy::cast_precision_loss, reason = "Prometheus counts in floats; databases are below 2^53 bytes")]
     for (name, help, value) in [
         ("etcd_db_size", "Size of the database file", facts.db_size as f64),

@@ -305,6 +305,7 @@ fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus
     SnapshotsStatus {
         timeline_record: timelines::record_upload(&state.snapshots),
         timeline: timelines::served_without_archive(&state.snapshots),
+        agreement: state.context.agreement.status(),
         other_timelines,
         dir: quorate_services::snapshots::service::dir(&state.snapshots).display().to_string(),
         last_good: history.last_good.or_else(|| sample.last_good.clone()).map(|manifest| GoodSnapshot {

@@ -10,6 +10,7 @@ use quorate_base::random::cluster_token;
 use quorate_base::secret::Secret;
 use quorate_config::Config;
 use quorate_etcd::binary::InstalledEtcd;
+use quorate_etcd::cluster::agreement_file;
 use quorate_etcd::data_state::has_data;
 use quorate_etcd::settings::{MemberStartOptions, StartMode};
 use quorate_pki::token_holder::TokenHolder;
@@ -114,7 +115,7 @@ impl StartContext<'_> {
                 beginning,
                 is_alone: plan.is_alone && !shares_database,
                 is_gated: self.is_gated,
-                is_compared: self.others_serve && !is_new,
+                is_compared: self.others_serve && !is_new && !agreement_file::load(data).skips_initial_check,
             },
             intended: is_new.then(|| plan.pending_record(remembered.cloned(), etcd.version)),
             certificates,

@@ -20,10 +20,12 @@ use quorate_plan::history::served::UncheckedStart;
 use quorate_snapshot::archive::protect::RevisionEvidence;
 use quorate_snapshot::archive::segment::{RevisionDigest, RevisionHasher};
 use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
-use quorate_snapshot::catalog::served;
+use quorate_snapshot::catalog::{records, served};
 use quorate_snapshot::protection::keyring::BackupKeys;
 use tokio::time::timeout;
 
+use crate::agreement::guard;
+use crate::agreement::marks;
 use crate::snapshots::archive::error::{NotCompared, WatchError};
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::archive::state::BucketComparison;
@@ -35,7 +37,44 @@ const FIRST_CHANGES_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_COMPARED_SEGMENTS: usize = 3;
 
 /// Compares the files of `timeline` in `listed`, which are in `bucket`, with etcd and with the local archive.
+///
+/// # Errors
+/// Fails instead of reporting a difference that one wrong member could have caused.
 pub(super) async fn compare(
+    service: &SnapshotService,
+    client: &mut EtcdClient,
+    bucket: &BucketArchive,
+    listed: &BackupFacts,
+    timeline: &Timeline,
+) -> Result<TimelineAgreement, AppError> {
+    let agreement = compare_files(service, client, bucket, listed, timeline).await?;
+    if agreement == TimelineAgreement::Different {
+        confirm_difference(service, bucket, listed).await?;
+    }
+    Ok(agreement)
+}
+
+/// Fails if the difference between `listed` and this member may be the fault of one member, and not of the cluster.
+async fn confirm_difference(
+    service: &SnapshotService,
+    bucket: &BucketArchive,
+    listed: &BackupFacts,
+) -> Result<(), AppError> {
+    if guard::has_other_voters(&service.context) {
+        guard::require_confirmed(&service.context).await?;
+        // A member that has been replaced by now has left its mark in the bucket first.
+        marks::add_stored(&service.context, records::read_bucket(&bucket.0).await?).await?;
+    }
+    require_current_listing(service, listed)
+}
+
+/// Fails if `listed` may have doubtful files, because a member has been marked since it was made.
+pub(crate) fn require_current_listing(service: &SnapshotService, listed: &BackupFacts) -> Result<(), AppError> {
+    let is_current = service.context.agreement.marks().iter().all(|mark| listed.marks.contains(mark));
+    if is_current { Ok(()) } else { Err(NotCompared.into()) }
+}
+
+async fn compare_files(
     service: &SnapshotService,
     client: &mut EtcdClient,
     bucket: &BucketArchive,
@@ -128,12 +167,13 @@ fn is_from_copy(service: &SnapshotService, snapshot: &SnapshotFacts) -> bool {
 }
 
 /// Compares a listing of the timeline that is being recorded. If they differ, it has the recorder leave that timeline,
-/// and returns false.
+/// and returns false. It fails if they cannot be compared within `limit`.
 pub(crate) async fn confirm_timeline(
     service: &SnapshotService,
     bucket: &BucketArchive,
     listed: &BackupFacts,
     timeline: &Timeline,
+    limit: Duration,
 ) -> Result<bool, AppError> {
     let is_current = || service.archive.timeline().as_ref() == Some(timeline);
     let Some(last) = listed.index.last_revision(timeline) else { return Ok(true) };
@@ -142,9 +182,13 @@ pub(crate) async fn confirm_timeline(
     }
 
     service.context.facts().map_err(|_| NotCompared)?;
-    let agreement = Box::pin(compare(service, &mut connect(service).await?, bucket, listed, timeline)).await?;
+    let comparing = async { compare_files(service, &mut connect(service).await?, bucket, listed, timeline).await };
+    let agreement = timeout(limit, Box::pin(comparing)).await.map_err(|_| NotCompared)??;
+
     if agreement == TimelineAgreement::Different {
-        leave_timeline(service, timeline);
+        if Box::pin(confirm_difference(service, bucket, listed)).await.is_ok() {
+            leave_timeline(service, timeline);
+        }
     } else if is_current() {
         service.archive.note(|state| state.agreed = Some(ArchivePoint { timeline: timeline.clone(), revision: last }));
     }

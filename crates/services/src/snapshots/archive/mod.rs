@@ -62,7 +62,7 @@ pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided:
     drop(running);
 
     let _ = exiting.wait_for(|is_exiting| *is_exiting).await;
-    if !service.settings().uploads_archive() {
+    if !service.settings().uploads_archive() || service.context.agreement.is_in_doubt() {
         return;
     }
     let upload = async {

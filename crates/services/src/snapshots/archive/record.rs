@@ -26,6 +26,8 @@ use quorate_snapshot::save;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::agreement::guard;
+use crate::agreement::state::AgreementState;
 use crate::cluster::view::ViewService;
 use crate::snapshots::archive::error::WatchError;
 use crate::snapshots::archive::moments::connect;
@@ -163,12 +165,18 @@ struct Recorder<'a> {
     writer: SegmentWriter,
     /// The segment that is being written, if any.
     writing: JoinSet<Result<StoredSegment, AppError>>,
+    /// The number of marks on wrong members that the index has accounted for.
+    mark_count: usize,
 }
 
 impl<'a> Recorder<'a> {
     /// Connects to etcd, decides where to continue, and starts the watch.
     async fn open(service: &'a SnapshotService, view: &ViewService, config: &SnapshotConfig) -> Result<Self, AppError> {
+        guard::require_uncontradicted(&service.context).await?;
+
         let local = LocalArchive(config.place(&service.context.data));
+        let marks = service.context.agreement.marks();
+        let mark_count = marks.len();
         let mut client = connect(service).await?;
         let began = read_clocks();
         let head = client.head().await?;
@@ -177,7 +185,7 @@ impl<'a> Recorder<'a> {
         let listing = blocking(move || {
             save::prepare_own_dir(&here.0)?;
             here.sweep()?;
-            Ok::<_, AppError>(here.list()?.of_cluster(&identity))
+            Ok::<_, AppError>(here.list_without(marks)?.of_cluster(&identity))
         });
         let listing = listing.await??;
         log_ignored(&listing.doubts);
@@ -228,6 +236,7 @@ impl<'a> Recorder<'a> {
             opened: Instant::now(),
             writer: SegmentWriter::new(local, client.clone()),
             writing: JoinSet::new(),
+            mark_count,
             client,
         })
     }
@@ -327,8 +336,12 @@ impl<'a> Recorder<'a> {
             (&now.archive, &now.dir, &now.encryption) != (&config.archive, &config.dir, &config.encryption)
         };
         let mut comparison = service.archive.comparison.subscribe();
+        let mut agreement = context.agreement.state.subscribe();
+        let mark_count = self.mark_count;
+        let is_doubted = move |now: &AgreementState| now.is_in_doubt() || now.record.marks.len() != mark_count;
         let mut interrupted = std::pin::pin!(async {
             tokio::select! {
+                Ok(()) = async { agreement.wait_for(is_doubted).await.map(drop) } => {}
                 Ok(()) = async { settings.wait_for(is_changed).await.map(drop) } => {}
                 Ok(()) = async { child.wait_for(|child| !is_running(service, child)).await.map(drop) } => {}
                 Ok(()) = async { comparison.wait_for(|now| *now == BucketComparison::Requested).await.map(drop) } => {}
@@ -398,7 +411,7 @@ impl<'a> Recorder<'a> {
     async fn drain(&mut self) -> Option<()> {
         let is_serving =
             self.service.context.facts().is_ok() && is_running(self.service, &self.service.context.child.borrow());
-        if !is_serving {
+        if !is_serving || self.service.context.agreement.is_in_doubt() {
             return None;
         }
         let current = self.client.revision().await.ok()?;

@@ -326,6 +326,11 @@ impl ArchiveService {
         self.state.borrow().index.bases_of(timeline).next().is_some()
     }
 
+    /// Waits until the recorder has stored its last segment, but no longer than `limit`.
+    pub(crate) async fn wait_until_not_recording(&self, limit: Duration) {
+        let _ = tokio::time::timeout(limit, self.state.subscribe().wait_for(|state| !state.is_recording)).await;
+    }
+
     /// Waits until a snapshot would belong to a timeline, but no longer than `limit`.
     pub async fn wait_until_recording(&self, limit: Duration) {
         let _ = tokio::time::timeout(limit, self.state.subscribe().wait_for(|state| state.is_recording)).await;

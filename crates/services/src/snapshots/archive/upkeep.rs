@@ -18,6 +18,7 @@ use quorate_plan::archive::retention::{ArchiveLimits, BaseReason, base_needed, p
 use quorate_plan::archive::space::{ArchiveDisk, periods_given_up, prune_for_space};
 use quorate_plan::archive::trust;
 use quorate_plan::archive::users::{AuthVersion, is_newly_enabled, pause_after_base};
+use quorate_plan::doubt::{has_base_since_marks, last_found_ms};
 use quorate_snapshot::archive::listing::KnownFiles;
 use quorate_snapshot::archive::store::LocalArchive;
 use quorate_snapshot::share;
@@ -59,6 +60,8 @@ struct Upkeep {
     failures: u32,
     /// The users and roles for which the last base was taken.
     saved_users: Option<AuthVersion>,
+    /// The time of the last mark on a wrong member that a base has been taken for, in Unix milliseconds.
+    saved_mark_ms: Option<u64>,
     /// Why the files in the index could not be pruned in the last round.
     prune_failure: Option<ErrorReport>,
     /// When the segments on disk were last compared with the index.
@@ -94,7 +97,8 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
 
         let interval = if expiry_failure.is_some() { IDLE_INTERVAL } else { EXPIRY_INTERVAL };
         let interval = faults::tunable("QUORATE_TEST_ARCHIVE_PRUNE_MS", interval);
-        let has_unindexed = !config.archive.is_on || service.archive.state.borrow().is_enforced;
+        let has_marks = !service.context.agreement.marks().is_empty();
+        let has_unindexed = !config.archive.is_on || has_marks || service.archive.state.borrow().is_enforced;
         if has_unindexed && expired.is_none_or(|at| at.elapsed() >= interval) {
             expired = Some(Instant::now());
             let failure = expire(service, &config).await.err().map(|failure| failure.to_report());
@@ -132,17 +136,15 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
     }
 }
 
-/// Applies the retention period to the files without a valid signature, and to an archive that is no longer written, so
-/// that deleted keys do not stay on disk.
+/// Applies the retention period to the files that are doubtful or lack a valid signature, and to an archive that is no
+/// longer written, so that deleted keys do not stay on disk.
 async fn expire(service: &SnapshotService, config: &SnapshotConfig) -> Result<(), AppError> {
     let local = LocalArchive(config.place(&service.context.data));
     let here = local.clone();
-    let Some(listing) =
-        blocking(move || (share::check(&here.0).is_ok() && here.root().is_dir()).then(|| here.list()).transpose())
-            .await??
-    else {
-        return Ok(());
-    };
+    let marks = service.context.agreement.marks();
+    let list = move || (share::check(&here.0).is_ok() && here.root().is_dir()).then(|| here.list_without(marks));
+    let Some(listing) = blocking(list).await?.transpose()? else { return Ok(()) };
+
     let limits = ArchiveLimits { retention_ms: config.archive.retention_ms(), max_bytes: u64::MAX };
     let mut listing = listing.of_cluster(&archive_owner(service));
     let now_ms = clock::unix_millis(clock::now());
@@ -155,9 +157,10 @@ async fn expire(service: &SnapshotService, config: &SnapshotConfig) -> Result<()
 pub(super) async fn refresh_bases(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
     let here = local.clone();
     let identity = archive_owner(service);
+    let marks = service.context.agreement.marks();
     let known = {
         let state = service.archive.state.borrow();
-        KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone() }
+        KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone(), marks }
     };
     let bases =
         blocking(move || here.list_bases(&known).map(|listing| listing.of_cluster(&identity).index.bases)).await??;
@@ -286,7 +289,13 @@ impl Upkeep {
             users.is_some() && users != self.saved_users && (is_newly_enabled(users, self.saved_users) || has_rested);
         let for_users = has_new_users.then_some(BaseReason::UsersChanged);
         let due = if is_early { None } else { reason };
-        let Some(reason) = due.or(for_users) else { return Ok(()) };
+
+        let marks = service.context.agreement.marks();
+        let mark_ms = last_found_ms(&marks, &place.timeline);
+        let has_new_mark = mark_ms != self.saved_mark_ms
+            && !has_base_since_marks(&marks, &archive.state.borrow().index, &place.timeline);
+        let for_mark = has_new_mark.then_some(BaseReason::MemberDiffered);
+        let Some(reason) = due.or(for_users).or(for_mark) else { return Ok(()) };
 
         // Waiting for a base that is being saved is not a problem, however long a large database takes.
         let since_ms = archive.state.borrow().baseless_since_ms;
@@ -313,6 +322,7 @@ impl Upkeep {
 
         let revision = saved?;
         self.saved_users = users;
+        self.saved_mark_ms = mark_ms;
         refresh_bases(service, local).await?;
         tracing::info!(event = "archive-base-saved", revision, ?reason, "saved a base snapshot for the archive");
         Ok(())

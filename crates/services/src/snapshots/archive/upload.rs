@@ -1,7 +1,8 @@
 //! The loop that copies the local archive to the bucket. It connects, retries, and uploads the rest during a shutdown.
 //! `uploader` does the work of each round.
 //!
-//! Nothing is uploaded until the recorder has confirmed that etcd continues the history in the bucket.
+//! Nothing is uploaded until the recorder has confirmed that etcd continues the history in the bucket, or while the
+//! other members contradict this member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use quorate_snapshot::store::s3::store::S3Store;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use crate::agreement::guard::NotConfirmed;
 use crate::cluster::view::ViewService;
 use crate::snapshots::archive::error::NotCompared;
 use crate::snapshots::archive::fork::compare_with_bucket;
@@ -84,6 +86,10 @@ pub(super) async fn upload_everything(
     service: &Arc<SnapshotService>,
     slot: &mut Option<Uploader>,
 ) -> Result<Option<i64>, AppError> {
+    if service.context.agreement.is_in_doubt() {
+        return Err(NotConfirmed::OwnDiffers.into());
+    }
+
     let config = service.settings();
     let has_position = service.archive.state.borrow().position.is_some();
     if has_position && !is_compared(service) {
@@ -124,6 +130,10 @@ async fn keep_uploading(service: &Arc<SnapshotService>, view: &ViewService, uplo
             }
             archive.note(|state| (state.bucket, state.is_uploading) = Default::default());
             service.uploads.forget_failed_base();
+        } else if service.context.agreement.is_in_doubt() {
+            // This also ends the upload of a base, and lets another server take over.
+            *uploader = None;
+            archive.note(|state| state.is_uploading = false);
         } else if has_position {
             match Box::pin(round(service, view, &config, uploader)).await {
                 Ok(next) => {
@@ -180,6 +190,8 @@ async fn connect<'a>(
     if slot.take_if(|one| one.place() != place_of(&target) || one.encryption != config.encryption).is_some() {
         service.archive.comparison.send_replace(BucketComparison::Missing);
     }
+    // A new mark changes which of the bucket's files count.
+    slot.take_if(|one| one.marks != service.context.agreement.marks());
     if slot.as_ref().is_none_or(|uploader| *uploader.bucket.0.bucket.target() != target) {
         let bucket = BucketArchive(S3Store::new(Bucket::connect(target, None).await?, &service.context.data));
         match slot {

@@ -25,6 +25,7 @@ use quorate_plan::archive::upload::{
     MissingFiles, UploaderFacts, missing_files, should_upload, takeover_delay, vouched_changes,
 };
 use quorate_plan::at_risk::check::ReportedCheck;
+use quorate_plan::doubt::{self, DoubtMark, has_base_since_marks};
 use quorate_plan::history::facts::BackupFacts;
 use quorate_snapshot::archive::error::ArchiveError;
 use quorate_snapshot::archive::listing::KnownFiles;
@@ -40,7 +41,7 @@ use tokio::time::{Instant, timeout};
 use crate::cluster::view::ViewService;
 use crate::snapshots::archive::bucket_upkeep;
 use crate::snapshots::archive::bucket_upkeep::BucketSurvey;
-use crate::snapshots::archive::compare::{confirm_timeline, has_copied_segment};
+use crate::snapshots::archive::compare::{confirm_timeline, has_copied_segment, require_current_listing};
 use crate::snapshots::archive::error::NotCompared;
 use crate::snapshots::archive::state::log_ignored;
 use crate::snapshots::bucket_watch::evidence::current_check;
@@ -154,6 +155,8 @@ pub(super) struct Uploader {
     is_enforced: bool,
     /// The settings under which the bucket was listed.
     pub encryption: EncryptionConfig,
+    /// The marks on wrong members with which the bucket was listed.
+    pub marks: Vec<DoubtMark>,
     /// The token keys that the bucket's key file is known to have.
     published_keys: Option<Vec<KeyId>>,
     /// When the last listing of the whole archive began.
@@ -186,7 +189,9 @@ impl Uploader {
         timeline: &Timeline,
         encryption: EncryptionConfig,
     ) -> Result<Self, AppError> {
+        let marks = service.context.agreement.marks();
         let catalog = bucket_upkeep::open_catalog(service, &bucket, timeline).await?;
+        require_current_listing(service, &catalog.facts)?;
         log_ignored(&catalog.ignored);
 
         let is_own = bucket_upkeep::own_timelines(&catalog);
@@ -203,6 +208,7 @@ impl Uploader {
             is_outlined,
             is_enforced: catalog.is_enforced,
             encryption,
+            marks,
             published_keys: None,
             outlined: Instant::now(),
             connected: Instant::now(),
@@ -248,11 +254,36 @@ impl Uploader {
             service.context.external.is_none() && all.any(|other| other.cluster_id == one.cluster_id && other > one)
         };
         for timeline in timelines.iter().filter(|one| (Some(**one) == current) == is_current && !is_left(one)) {
+            // After a mark, the bucket needs a base that no wrong member can have affected.
+            let has_new_base = |index: &ArchiveIndex| has_base_since_marks(&self.marks, index, timeline);
+            let max_age_ms = if has_new_base(&state.index) && !has_new_base(&self.index) { 0 } else { max_age_ms };
             let missing = missing_files(&state.index, &self.index, timeline, is_current, max_age_ms);
             all.segments.extend(missing.segments);
             all.base = missing.base;
         }
         all
+    }
+
+    /// Returns the files with which this server replaces the doubtful files in the bucket. That falls to the first of
+    /// the servers that were never wrong, because the uploader may be the server that has just been repaired.
+    fn refill(&self, service: &SnapshotService, view: &ViewService, timeline: &Timeline) -> MissingFiles {
+        if self.marks.is_empty() || !self.is_outlined {
+            return MissingFiles::default();
+        }
+
+        let own = &service.context.config.node_name;
+        let view = view.latest();
+        let others = view.iter().flat_map(|view| view.statuses.values());
+        let others = others.filter(|status| status.archive.as_ref().is_some_and(|archive| archive.s3.is_some()));
+        let is_wrong = |node: &&String| {
+            self.marks.iter().any(|mark| mark.node == **node && mark.is_recent(clock::unix_millis(clock::now())))
+        };
+        if others.map(|status| &status.node).chain([own]).filter(|node| !is_wrong(node)).min() != Some(own) {
+            return MissingFiles::default();
+        }
+
+        let local = &service.archive.state.borrow().index;
+        doubt::refill(&self.marks, local, &self.index, timeline, clock::unix_millis(clock::now()))
     }
 
     pub(super) fn publish(&self, service: &SnapshotService) {
@@ -311,6 +342,11 @@ impl Uploader {
             let segments = current.into_iter().chain(older.into_iter().take(MAX_BACKLOG_SEGMENTS)).collect();
             self.upload_segments(service, segments, 1).await?;
         }
+
+        let refill = self.refill(service, view, &timeline);
+        has_backlog |= refill.segments.len() > MAX_BACKLOG_SEGMENTS;
+        self.send_base(service, refill.base).await?;
+        self.upload_segments(service, refill.segments.into_iter().take(MAX_BACKLOG_SEGMENTS).collect(), 1).await?;
 
         // The leader prunes in an idle cluster, which may have no uploader.
         let prunes = self.is_uploading || is_successor;
@@ -423,11 +459,11 @@ impl Uploader {
         let from = if self.is_uploading { previous } else { needed.unwrap_or(previous) };
 
         let index = self.bucket.list_from(timeline, from, self.known()).await?.index;
-        let found = BackupFacts { index, ..BackupFacts::default() };
+        let found = BackupFacts { index, marks: self.marks.clone(), ..BackupFacts::default() };
 
-        let compared = timeout(upload_grace(), confirm_timeline(service, &self.bucket, &found, timeline)).await;
+        let compared = confirm_timeline(service, &self.bucket, &found, timeline, upload_grace()).await;
         // A server that has lost its quorum must still upload its last writes, although it cannot ask etcd.
-        if !compared.ok().and_then(Result::ok).unwrap_or_else(|| !has_copied_segment(service, &found.index, timeline)) {
+        if !compared.unwrap_or_else(|_| !has_copied_segment(service, &found.index, timeline)) {
             return Err(NotCompared.into());
         }
 
@@ -502,10 +538,15 @@ impl Uploader {
         while let Some(sent) = self.sending_base.try_join_next() {
             self.record_base(service, sent);
         }
+        self.send_base(service, self.missing(service, true).base).await
+    }
+
+    /// Starts to upload `base`, unless another base is being uploaded or has just failed.
+    async fn send_base(&mut self, service: &Arc<SnapshotService>, base: Option<BaseSnapshot>) -> Result<(), AppError> {
         let is_free =
             self.sending_base.is_empty() && service.uploads.base_failure().is_none_or(|(_, wait)| wait.is_zero());
         let is_allowed = |base: &BaseSnapshot| base.is_encrypted || !keyring::settings().is_on();
-        if let Some(base) = self.missing(service, true).base.filter(|base| is_free && is_allowed(base)) {
+        if let Some(base) = base.filter(|base| is_free && is_allowed(base)) {
             self.prepare_bucket(service).await?;
             let bucket = self.bucket.clone();
             let local = LocalArchive(service.archive.state.borrow().dir.clone());
@@ -535,7 +576,7 @@ impl Uploader {
     }
 
     fn known(&self) -> KnownFiles {
-        KnownFiles { is_enforced: self.is_enforced, segments: self.index.segments.clone() }
+        KnownFiles { is_enforced: self.is_enforced, segments: self.index.segments.clone(), marks: self.marks.clone() }
     }
 
     /// Makes sure that the bucket shows a move, and that the newest token opens everything there. Call it after

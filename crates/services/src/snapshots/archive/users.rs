@@ -196,8 +196,9 @@ fn newest_users(listing: &ArchiveListing, timeline: &Timeline) -> Option<(Option
 }
 
 fn known_files(service: &SnapshotService) -> KnownFiles {
+    let marks = service.context.agreement.marks();
     let state = service.archive.state.borrow();
-    KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone() }
+    KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone(), marks }
 }
 
 /// Returns a member's metrics page, and a client for the same member if it belongs to an external etcd.

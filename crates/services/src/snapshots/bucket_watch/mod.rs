@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::evidence::{check_interval, current_check, served_timeline};
 use self::state::place_of;
+use crate::agreement::marks;
 use crate::cluster::view::ViewService;
 use crate::snapshots::archive::compare::confirm_timeline;
 use crate::snapshots::archive::open_catalog;
@@ -159,6 +160,8 @@ struct BucketChecker {
     /// The last check that has listed everything, and the number of short checks since.
     last_full: Option<(BucketCheck, NewestFiles)>,
     short_checks: u32,
+    /// The number of marks on wrong members at the last check.
+    marks: usize,
     logged: ReportDeduplicator,
 }
 
@@ -182,6 +185,10 @@ impl BucketChecker {
             self.bucket = None;
         }
 
+        // A new mark also makes the bucket restore less, until another server has refilled it.
+        let marks = service.context.agreement.marks().len();
+        let has_new_mark = std::mem::replace(&mut self.marks, marks) != marks;
+
         let is_success = failure.is_none();
         service.bucket.state.send_modify(|state| {
             let uploaded = state.uploaded_meanwhile.take().unwrap_or_default();
@@ -194,7 +201,9 @@ impl BucketChecker {
                 if check.needs_retrieval && !uploaded.is_empty() {
                     service.bucket.request_check();
                 }
-                if let Some((previous, _)) = &previous {
+                if let Some((previous, _)) = &previous
+                    && !has_new_mark
+                {
                     warn_of_loss(previous, &check);
                 }
                 (check, began)
@@ -236,7 +245,9 @@ impl BucketChecker {
 
         let bucket = self.connect(service, target).await?;
         let catalog = open_catalog(service, bucket, timeline).await?;
-        let is_confirmed = confirm_timeline(service, bucket, &catalog.facts, timeline).await.unwrap_or(false);
+        marks::add_stored(&service.context, catalog.bucket_records.clone()).await?;
+        let is_confirmed =
+            confirm_timeline(service, bucket, &catalog.facts, timeline, Duration::MAX).await.unwrap_or(false);
 
         let check = catalog.bucket_check(place, timeline);
         let files = catalog.newest_files(timeline, service.settings().uploads_archive());

@@ -9,6 +9,7 @@ use quorate_base::{clock, log_failure, shell};
 use quorate_config::s3::{S3Config, S3Target};
 use quorate_snapshot::list;
 use quorate_snapshot::list::SnapshotStatus;
+use quorate_snapshot::manifest::DOUBTFUL_STATUS;
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::protection::key_files;
 use quorate_snapshot::protection::signature::ListingTrust;
@@ -167,6 +168,9 @@ fn check_still_good(pending: &PendingUploadEntry) -> Result<Manifest, UploadErro
         return Err(if pending.is_gone() { UploadError::NotFound(name) } else { UploadError::Unavailable(name) });
     };
     match (listed.status, listed.manifest) {
+        (_, Some(manifest)) if manifest.is_doubtful() => {
+            Err(UploadError::NotGood { name: pending.name.clone(), status: DOUBTFUL_STATUS })
+        }
         (SnapshotStatus::Good, Some(manifest)) => Ok(manifest),
         (SnapshotStatus::Unreadable, _) => Err(UploadError::Unavailable(pending.name.clone())),
         (status, _) => Err(UploadError::NotGood { name: pending.name.clone(), status: status.word() }),
@@ -301,6 +305,9 @@ diagnostic! { UploadError {
         ) }
     ),
     Self::Stopping => UploadPending("when the server is running again, check the upload: quorate status"),
+    Self::NotGood { status: DOUBTFUL_STATUS, .. } => UploadRefused(
+        "this server's member has wrong data, so take the snapshot on another server"
+    ),
     Self::NotGood { name, .. } | Self::Corrupt { name, .. } => UploadRefused(
         "check the snapshot for details: quorate etcd-snapshot verify {name}. Then save a new snapshot"
     ),

@@ -34,10 +34,7 @@ use quorate_snapshot::store::s3::Bucket;
 use quorate_snapshot::store::s3::store::S3Store;
 use quorate_snapshot::{dir, list, manifest};
 
-use crate::snapshots::service::{
-    DRILL_REASON, INITIAL_UPLOAD_REASON, RESTORE_REASON, ROTATION_REASON, SCHEDULED_REASON, SnapshotService,
-    UPGRADE_REASON,
-};
+use crate::snapshots::service::{EVENT_REASONS, SCHEDULED_REASON, SnapshotService};
 use crate::snapshots::uploads::attempt::UploadError;
 use crate::snapshots::uploads::queue::{NewestUpload, PendingUploadEntry};
 use crate::snapshots::{manage, service};
@@ -174,15 +171,7 @@ async fn upload_one(
                 "snapshot uploaded and verified"
             );
 
-            let is_automatic = [
-                SCHEDULED_REASON,
-                DRILL_REASON,
-                INITIAL_UPLOAD_REASON,
-                RESTORE_REASON,
-                ROTATION_REASON,
-                UPGRADE_REASON,
-            ]
-            .contains(&manifest.reason.as_str());
+            let is_automatic = manifest.reason == SCHEDULED_REASON || EVENT_REASONS.contains(&manifest.reason.as_str());
 
             let last = NewestUpload { url: url.clone(), at: clock::rfc3339(clock::now()), manifest: manifest.clone() };
             record_completed_upload(service, config, &pending, last).await;

@@ -136,12 +136,13 @@ impl VerificationIndex {
         }
     }
 
-    /// Adds a result, unless the index already has a later result for that snapshot.
+    /// Adds a result, unless the index already has a later result for that snapshot. A doubtful snapshot stays
+    /// doubtful, because a verification cannot find wrong data.
     pub(super) fn add(&mut self, found: VerificationRecord) {
-        let is_older = self
-            .verified
-            .get(&found.name)
-            .is_some_and(|(_, known)| verification_time(known) > verification_time(&found.verification));
+        let is_older = self.verified.get(&found.name).is_some_and(|(_, known)| {
+            let rank = |result: &VerificationResult| (result.is_doubtful(), verification_time(result));
+            rank(known) > rank(&found.verification)
+        });
         if !is_older {
             self.verified.insert(found.name, (found.version, found.verification));
         }

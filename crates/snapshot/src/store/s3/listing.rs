@@ -172,6 +172,7 @@ fn build_entry(
 
     let status = match (&found, &read) {
         _ if is_unreadable => SnapshotStatus::Unreadable,
+        (_, Some(read)) if read.manifest.is_doubtful() => SnapshotStatus::Corrupt,
         (Some(found), _) if found.outcome() == SnapshotStatus::Good => SnapshotStatus::Good,
         (Some(_), _) => SnapshotStatus::Corrupt,
         (None, Some(_)) if is_same => SnapshotStatus::Good,
@@ -185,7 +186,8 @@ fn build_entry(
         .map(|read| read.object.crc64nvme.clone());
 
     let manifest = read.map(|read| {
-        let verification = found.cloned().or(read.manifest.verification);
+        let later = if read.manifest.is_doubtful() { None } else { found.cloned() };
+        let verification = later.or(read.manifest.verification);
         Manifest { held: is_held, verification, ..read.manifest }
     });
     // A hold does not require a manifest.

@@ -11,7 +11,7 @@
 //! - `connector`, `proxy`, `region` and `credentials` set up the connection, and `error` classifies its failures.
 //! - `check` tests a bucket for `s3-check`.
 
-mod cache;
+pub(crate) mod cache;
 mod certificate;
 pub mod check;
 mod connector;

@@ -1,0 +1,79 @@
+//! Reads and updates `server/agreement.json`, in which a server remembers when its member last agreed with a quorum,
+//! and which members have had wrong data.
+//!
+//! If the file is lost, the server learns the marks again from its backups and from the other servers. It would then
+//! doubt more of its own backups than necessary, but never fewer.
+
+use std::path::PathBuf;
+
+use parking_lot::Mutex;
+use quorate_base::datadir::DataDir;
+use quorate_base::durable::{self, PRIVATE_FILE_MODE, WriteError};
+use quorate_base::host;
+use quorate_base::text::json_file;
+use quorate_plan::agreement::DataDifference;
+use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
+use quorate_plan::doubt::{self, AgreedPoint, DoubtMark};
+use serde::{Deserialize, Serialize};
+
+const FORMAT_VERSION: u32 = 1;
+
+/// What a server remembers about the comparisons of the members.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AgreementRecord {
+    /// The member that `agreed` is about.
+    pub member: MemberIdentity,
+    pub agreed: Option<AgreedPoint>,
+    /// True if etcd's check at startup has found a difference, but this member was not the wrong member. The check
+    /// would fail again, so quorate makes its own comparison after the next start.
+    pub skips_initial_check: bool,
+    pub marks: Vec<DoubtMark>,
+}
+
+impl AgreementRecord {
+    /// Returns the last point at which `member` has agreed with a quorum, if that is known.
+    #[must_use]
+    pub fn agreed_for(&self, member: &MemberIdentity) -> Option<AgreedPoint> {
+        if self.member == *member { self.agreed } else { None }
+    }
+
+    /// Returns the marks that are about `member`.
+    pub fn marks_on<'a>(&'a self, member: &'a MemberIdentity) -> impl Iterator<Item = &'a DoubtMark> {
+        self.marks.iter().filter(|mark| mark.is_about(&member.cluster_id, &member.member_id))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct AgreementFile {
+    version: u32,
+    #[serde(flatten)]
+    record: AgreementRecord,
+}
+
+/// Held from reading the file until writing it, because several tasks update it.
+static UPDATE_LOCK: Mutex<()> = Mutex::new(());
+
+fn path(data: &DataDir) -> PathBuf {
+    data.server().join("agreement.json")
+}
+
+/// Returns what the server remembers, which is nothing if the file is missing or unreadable. This blocks.
+#[must_use]
+pub fn load(data: &DataDir) -> AgreementRecord {
+    let file: Option<AgreementFile> = host::read_versioned(&path(data), FORMAT_VERSION).ok().flatten();
+    file.map(|file| file.record).unwrap_or_default()
+}
+
+/// Writes the record that `current` returns once no other write is in progress. This blocks.
+pub fn save(data: &DataDir, current: impl FnOnce() -> AgreementRecord) -> Result<(), WriteError> {
+    let _only = UPDATE_LOCK.lock();
+    let file = AgreementFile { version: FORMAT_VERSION, record: current() };
+    durable::write_if_changed(&path(data), &json_file(&file), PRIVATE_FILE_MODE).map(drop)
+}
+
+/// Returns how the member in `record` has been found to differ from a quorum, if it has. This blocks.
+#[must_use]
+pub fn difference_of(data: &DataDir, record: &ClusterRecord) -> Option<DataDifference> {
+    doubt::difference_of(&load(data).marks, &record.cluster_id, &record.member_id)
+}

@@ -1,0 +1,22 @@
+//! Finds a member whose data differs from a quorum's, marks its backups as doubtful, and has its data replaced.
+//!
+//! `quorate_plan::agreement` makes the decisions. Every server compares all voters, so a wrong member is named even if
+//! its own launcher is down. Only that launcher ever replaces the member's data.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `state` | Holds the marks, and whether this server's member is in doubt |
+//! | `revisions` | Compares the voters' revisions, which is cheap enough to do every few seconds |
+//! | `hashes` | Compares their hashes after a start or an alarm, which can stall a large member |
+//! | `marks` | Records a proven difference |
+//! | `monitor` | Runs those comparisons, and starts the repair |
+//! | `guard` | Keeps the archive from acting on data that a quorum contradicts |
+//! | `failed_start` | Finds out which member is wrong if etcd's check at startup fails |
+
+pub mod failed_start;
+pub(crate) mod guard;
+mod hashes;
+pub mod marks;
+pub mod monitor;
+mod revisions;
+pub mod state;

@@ -1,0 +1,138 @@
+//! Stores the marks on wrong members beside the backups, and flags the snapshots that they cover. Once this server's
+//! own member has been replaced, it also takes a snapshot, because its earlier snapshots no longer count.
+//!
+//! Every server stores every mark, so the bucket gets a mark even if the wrong member's server never comes back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::backoff::Backoff;
+use quorate_base::error::{AppError, ReportDeduplicator};
+use quorate_base::job::blocking;
+use quorate_base::log_failure;
+use quorate_plan::doubt::DoubtMark;
+use quorate_plan::history::record::TimelineRecord;
+use quorate_snapshot::archive::store::BucketArchive;
+use quorate_snapshot::catalog::records::{self, RecordFile};
+use quorate_snapshot::store::s3::Bucket;
+use quorate_snapshot::store::s3::store::S3Store;
+use quorate_snapshot::{doubt, list, save};
+
+use crate::retry::AttemptOutcome;
+use crate::snapshots::after_event::{self, SnapshotEvent};
+use crate::snapshots::service::{SnapshotService, dir, refresh_history};
+
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// The time until the marks are applied once more, to the uploads that were in progress when they were made.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Stores the marks whenever there is a new mark or the settings change, until the server stops.
+pub async fn run(service: Arc<SnapshotService>) {
+    tokio::join!(Box::pin(keep_stored(&service)), Box::pin(back_up_after_repair(&service)));
+}
+
+async fn keep_stored(service: &Arc<SnapshotService>) {
+    let agreement = &service.context.agreement;
+    let mut state = agreement.state.subscribe();
+    let mut settings = service.watch_settings();
+    let mut backoff = RETRY_BACKOFF;
+    let mut logged = ReportDeduplicator::default();
+    let mut stored = 0;
+
+    loop {
+        let marks = agreement.marks();
+        let mut pause = None;
+
+        if !marks.is_empty() {
+            let (here, there) =
+                tokio::join!(store_locally(service, &marks), Box::pin(store_in_bucket(service, &marks)));
+            agreement.update(|state| state.attempted_marks = marks.len());
+
+            if let Err(failure) = here.and(there) {
+                let report = failure.to_report();
+                if logged.is_new(&report) {
+                    log_failure!(warn, report, "cannot mark the backups of a member that had wrong data; retrying");
+                }
+                pause = Some(backoff.next_delay());
+            } else {
+                logged.clear();
+                backoff.reset();
+                pause = (std::mem::replace(&mut stored, marks.len()) != marks.len()).then_some(REPEAT_INTERVAL);
+            }
+        }
+
+        tokio::select! {
+            Ok(()) = async { state.wait_for(|state| state.record.marks.len() != marks.len()).await.map(drop) } => {}
+            Ok(()) = settings.changed() => {}
+            () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+        }
+    }
+}
+
+/// Signs the records of the marks that `stored` lacks. This blocks.
+fn missing_records(marks: &[DoubtMark], stored: &[RecordFile]) -> Result<Vec<RecordFile>, AppError> {
+    let known = records::marks_in(stored, true);
+    let missing = marks.iter().filter(|mark| !known.contains(mark));
+    missing.map(|mark| RecordFile::sign(&TimelineRecord::of_mark(mark))).collect()
+}
+
+async fn store_locally(service: &Arc<SnapshotService>, marks: &[DoubtMark]) -> Result<(), AppError> {
+    let service = service.clone();
+    let marks = marks.to_vec();
+    let stored = blocking(move || {
+        let dir = dir(&service);
+        save::prepare_own_dir(&dir)?;
+        for file in missing_records(&marks, &records::read_local(&dir)?)? {
+            file.write(&dir)?;
+        }
+
+        doubt::flag_local(&dir, &marks)?;
+        refresh_history(&service);
+        Ok(())
+    });
+    stored.await?
+}
+
+async fn store_in_bucket(service: &SnapshotService, marks: &[DoubtMark]) -> Result<(), AppError> {
+    let s3 = service.settings().s3;
+    if !s3.is_on {
+        return Ok(());
+    }
+    let bucket = Bucket::connect(blocking(move || s3.target()).await??, None).await?;
+    let bucket = BucketArchive(S3Store::new(bucket, &service.context.data));
+
+    let stored = records::read_bucket(&bucket.0).await?;
+    let wanted = marks.to_vec();
+    for file in blocking(move || missing_records(&wanted, &stored)).await?? {
+        file.upload(&bucket.0).await?;
+    }
+
+    Box::pin(bucket.flag_doubtful(marks)).await?;
+    service.bucket.request_check();
+    Ok(())
+}
+
+/// Takes a snapshot if this start has replaced a marked member.
+async fn back_up_after_repair(service: &Arc<SnapshotService>) {
+    let context = &service.context;
+    let marks = context.agreement.marks();
+    let if_due = || async {
+        let Ok(facts) = context.facts() else { return AttemptOutcome::Postponed };
+        let was_marked =
+            marks.iter().any(|one| one.cluster_id == facts.cluster_id && one.node == context.config.node_name);
+        if !was_marked || marks.iter().any(|mark| mark.is_about(&facts.cluster_id, &facts.member_id)) {
+            return AttemptOutcome::Done;
+        }
+
+        let dir = dir(service);
+        let all = blocking(move || list::list(&dir).unwrap_or_default()).await.unwrap_or_default();
+        if all.iter().any(|listed| listed.origin().member_id == facts.member_id) {
+            return AttemptOutcome::Done;
+        }
+        after_event::attempt(service, SnapshotEvent::Repair).await
+    };
+
+    if !marks.is_empty() {
+        after_event::retry(service, crate::retry::SNAPSHOT_BACKOFF, if_due).await;
+    }
+}
