@@ -2,6 +2,8 @@
 //!
 //! Each transaction changes one key, and swaps the key `head` from its parent's ID to its own. Any copy of the data
 //! therefore names its own history, which revisions cannot do across resets and restores.
+//!
+//! Those keys are overwritten within seconds, so a test that damages a value uses a canary, which is written only once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,11 +13,13 @@ use std::time::Duration;
 
 use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp};
 
-use crate::kit::{Access, eventually};
+use crate::archive::put;
+use crate::kit::{Access, Node, eventually};
 
 const PAUSE: Duration = Duration::from_millis(150);
 const PREFIX: &str = "ledger/";
 const HEAD: &str = "ledger/head";
+const CANARY_PREFIX: &str = "canary/";
 
 /// Writes are numbered from 1 in the order in which they were sent. 0 stands for the empty database.
 pub type WriteId = usize;
@@ -24,6 +28,16 @@ pub type WriteId = usize;
 pub struct Acknowledgement {
     pub cluster_id: String,
     pub revision: i64,
+}
+
+/// A key that is written once, with a value that occurs nowhere else in the database.
+#[derive(Clone, Debug)]
+pub struct Canary {
+    key: String,
+    pub value: String,
+    pub revision: i64,
+    /// A later write. Every state that contains this write must also contain the canary.
+    followed_by: WriteId,
 }
 
 #[derive(Default)]
@@ -35,6 +49,8 @@ struct Tree {
 
 pub struct Ledger {
     tree: Arc<Mutex<Tree>>,
+    canaries: Vec<Canary>,
+    avoided_server: Arc<Mutex<Option<usize>>>,
     is_over: Arc<AtomicBool>,
     writer: Option<JoinHandle<()>>,
 }
@@ -82,13 +98,35 @@ impl Ledger {
     pub fn start(servers: Vec<Access>) -> Self {
         let (tree, is_over) = (Arc::<Mutex<Tree>>::default(), Arc::<AtomicBool>::default());
         let (of_writer, stops) = (tree.clone(), is_over.clone());
+        let avoided_server = Arc::<Mutex<Option<usize>>>::default();
+        let avoided = avoided_server.clone();
         let writer = std::thread::spawn(move || {
-            for server in servers.iter().cycle().take_while(|_| !stops.load(Ordering::Relaxed)) {
+            for (index, server) in servers.iter().enumerate().cycle().take_while(|_| !stops.load(Ordering::Relaxed)) {
+                if *avoided.lock().unwrap() == Some(index) {
+                    continue;
+                }
                 server.ask(async |client| write_until_failure(client, &of_writer, &stops).await);
                 std::thread::sleep(PAUSE);
             }
         });
-        Self { tree, is_over, writer: Some(writer) }
+        Self { tree, canaries: Vec::new(), avoided_server, is_over, writer: Some(writer) }
+    }
+
+    /// Keeps the client from connecting to `server`, or allows all servers again. An open connection is not closed.
+    pub fn avoid(&self, server: Option<usize>) {
+        *self.avoided_server.lock().unwrap() = server;
+    }
+
+    /// Writes a new canary, which [`Self::verify`] checks from now on.
+    pub fn write_canary(&mut self, node: &Node) -> Canary {
+        let number = self.canaries.len();
+        let key = format!("{CANARY_PREFIX}{number}");
+        let value = format!("the intact value of canary {number:04}");
+        let revision = put(node, &key, &value);
+
+        let canary = Canary { key, value, revision, followed_by: self.next_write() };
+        self.canaries.push(canary.clone());
+        canary
     }
 
     pub fn acknowledged(&self) -> BTreeMap<WriteId, Acknowledgement> {
@@ -119,7 +157,20 @@ impl Ledger {
         let mut expected: BTreeMap<_, _> = self.ancestry(head).into_iter().map(change).collect();
         expected.retain(|_, value| value.is_some());
         assert_eq!(found, expected, "the state at write {head} has never existed");
+        self.verify_canaries(access, head);
         head
+    }
+
+    #[track_caller]
+    fn verify_canaries(&self, access: &Access, head: WriteId) {
+        for canary in &self.canaries {
+            let read = || access.ask(async |client| client.get(canary.key.as_str(), None).await.ok());
+            let response = eventually("a canary", read);
+            match response.kvs().first() {
+                Some(pair) => assert_eq!(pair.value_str().unwrap(), canary.value, "a damaged value is being served"),
+                None => assert!(!self.ancestry(head).contains(&canary.followed_by), "{} is missing", canary.key),
+            }
+        }
     }
 }
 

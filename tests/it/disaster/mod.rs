@@ -2,7 +2,8 @@
 //!
 //! A scenario is one line, `SETTINGS | STEP, STEP, …`. Each `recover` step must end with one healthy cluster that has
 //! every write which an intact disk or the bucket held, and none that a restore has discarded. Before it
-//! heals anything, it restores a copy of the bucket, which must have what the status had promised.
+//! heals anything, it restores a copy of the bucket, which must have what the status had promised. No step may lead a
+//! server to accuse a healthy member of having wrong data.
 
 mod copies;
 mod ledger;
@@ -13,6 +14,7 @@ mod promise;
 mod spare;
 mod steps;
 mod world;
+mod wrong_data;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Instant;
@@ -29,6 +31,7 @@ fn run(scenario: &str) {
     for step in steps.split(',').map(str::trim) {
         println!("{:.0} s: {step}", begun.elapsed().as_secs_f32());
         world.step(step);
+        world.check_accusations();
     }
     println!("passed with {} writes and these refusals: {:?}", world.ledger.acknowledged().len(), world.refusals);
 }
@@ -99,7 +102,7 @@ fn interrupted(operation: usize, loss: usize, count: usize) -> String {
     let settings = ["snapshots", "", "init snapshots", "encrypt"][pick("settings", 4)];
     let is_wrong_server = LOSSES[loss] != "kill" && count == 2 && pick("mistake", 2) == 0;
     let first = if is_wrong_server { &servers[..1] } else { "" };
-    format!("{settings} | backup, {steps}@{phase}, {} {servers}, recover {first}", LOSSES[loss])
+    format!("{settings} frequent-comparisons | backup, {steps}@{phase}, {} {servers}, recover {first}", LOSSES[loss])
 }
 
 /// Returns a sequence of four disasters. `A` and `B` stand for two different servers.
@@ -116,7 +119,7 @@ fn random(number: usize) -> String {
         "reset",
         "wipe AB",
     ];
-    const WITH_BUCKET: [&str; 7] = [
+    const WITH_BUCKET: [&str; 10] = [
         "s3-down, freeze A, s3-up, kill 123",
         "wipe 123",
         "damage 123",
@@ -124,6 +127,9 @@ fn random(number: usize) -> String {
         "wipe AB, start AB",
         "backup, rotate-token",
         "s3-down, wipe A, recover, s3-up",
+        "lose-writes, replaced",
+        "change-value, replaced",
+        "change-value, backup-damaged, replaced",
     ];
     const IN_NETWORK: [&str; 3] = ["cut A", "split A", "clone A"];
     let settings = ["snapshots", "", "encrypt", "network"][number % 4];
@@ -135,7 +141,9 @@ fn random(number: usize) -> String {
             all[draw((number, index), all.len())].replace('A', &pair[..1]).replace('B', &pair[1..2])
         )
     };
-    format!("{settings} | backup{}", (0..4).map(step).collect::<String>())
+    let steps: String = (0..4).map(step).collect();
+    let hashes = if steps.contains("change-value") { " frequent-hashes" } else { "" };
+    format!("{settings} frequent-comparisons{hashes} | backup{steps}")
 }
 
 /// The scenarios of `make soak-faults`.
@@ -182,6 +190,11 @@ mod soak {
         mistakes_are_repaired_after_a_total_loss: "encrypt | mistakes, protected, wipe 123, recover, repair 2";
         mistakes_are_repaired_after_a_crash_and_a_reset: "snapshots | mistakes, kill 123, recover, reset, recover, repair 2";
         mistakes_are_repaired_after_an_undo: "postgres | mistakes, rollback, undo, repair 3";
+        wrong_members_never_spoil_the_backups: "frequent-hashes | backup, \
+            lose-writes leader, replaced, recover, \
+            lose-writes uploader, backup-damaged, replaced, recover, \
+            change-value uploader, backup-damaged, replaced restart, recover, \
+            change-value leader, backup-damaged, replaced compaction, wipe 123, recover";
         clone_writes_to_the_bucket: "sqlite | image 1, clone-image, wipe 1, recover";
         sqlite_returns_from_an_image: "sqlite | image 1, boot-image 1, protected, wipe 1, recover";
         backup_job_has_another_token: "encrypt | backup, other-token, backup, wipe 123, recover";

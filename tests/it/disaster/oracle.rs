@@ -1,9 +1,10 @@
-//! Decides whether the writes that a cluster has lost or regained are explained by what has happened to it. It never
-//! relies on quorate's own account.
+//! Decides whether the writes that a cluster has lost or regained, and the members that it has accused, are explained
+//! by what has happened to it. It never relies on quorate's own account.
 
 use std::collections::BTreeSet;
 
 use super::ledger::WriteId;
+use crate::kit::events::lines_of;
 
 #[derive(Debug, Default)]
 pub struct Oracle {
@@ -13,6 +14,8 @@ pub struct Oracle {
     pub lost: BTreeSet<WriteId>,
     /// The writes that a successful rollback or undo has discarded.
     pub discarded: BTreeSet<WriteId>,
+    /// The IDs of the members that the test has given wrong data. A replacement has a new ID, and counts as healthy.
+    pub damaged_members: BTreeSet<u64>,
 }
 
 impl Oracle {
@@ -28,6 +31,19 @@ impl Oracle {
         self.lost = missing;
         Ok(())
     }
+
+    /// Returns the lines of a server's log that accuse a member which the test has not damaged.
+    pub fn false_accusations<'a>(&self, log: &'a str) -> Vec<&'a str> {
+        let mut lines = lines_of(log, "member-differs");
+        lines.retain(|line| accused_member(line).is_none_or(|id| !self.damaged_members.contains(&id)));
+        lines
+    }
+}
+
+/// Returns the member ID in a `member-differs` line.
+pub fn accused_member(line: &str) -> Option<u64> {
+    let id = line.split(' ').find_map(|word| word.strip_prefix("member="))?;
+    u64::from_str_radix(id.trim_matches('"'), 16).ok()
 }
 
 #[test]

@@ -45,10 +45,14 @@ impl World {
         let running = self.cluster.nodes().iter().filter(|node| node.is_started() && self.engaged.is_none());
         self.promised = running.filter_map(|node| self.promised_by(node)).max().or(self.promised);
         let Some(write) = self.promised else { return };
+        self.promise = Some(BucketPromise { write, bucket: self.copy_bucket() });
+    }
+
+    pub fn copy_bucket(&self) -> Store {
         let bucket = Store::start();
         // This can fail for the temporary file of a running upload.
         Command::new("cp").arg("-a").arg(self.store.root.path().join(".")).arg(bucket.root.path()).output().unwrap();
-        self.promise = Some(BucketPromise { write, bucket });
+        bucket
     }
 
     /// Restores the copy of the bucket on a new machine.

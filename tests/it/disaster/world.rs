@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate_plan::archive::name::SegmentName;
 
-use super::ledger::{Ledger, WriteId, local_head};
+use super::ledger::{Canary, Ledger, WriteId, local_head};
 use super::oracle::Oracle;
 use crate::archive::wait_restorable;
 use crate::kit::database::{Database, Kind};
@@ -39,13 +39,39 @@ pub struct RunningCommand {
     pub discards: Option<WriteId>,
 }
 
+/// A running member that the test has given wrong data, and that has not been replaced yet.
+pub struct DamagedMember {
+    pub node: usize,
+    /// Each server's member ID before the damage.
+    pub member_ids: Vec<u64>,
+    /// The length of each server's log before the damage.
+    pub log_offsets: Vec<usize>,
+    /// The names of the snapshots that were in the bucket before the damage.
+    pub earlier_snapshots: BTreeSet<String>,
+    /// A write that was acknowledged before the damage.
+    pub earlier_write: WriteId,
+    /// The key whose value was changed, or `None` if the member has lost writes.
+    pub canary: Option<Canary>,
+    pub snapshot: Option<DamagedSnapshot>,
+}
+
+/// A snapshot in the bucket that a member took while it had wrong data.
+pub struct DamagedSnapshot {
+    pub name: String,
+    /// A write that the snapshot is known to have.
+    pub write: WriteId,
+}
+
 pub struct World {
     pub slow_syncs: Vec<SlowSyncs>,
     pub ledger: Ledger,
     pub cluster: Cluster,
     pub store: Store,
     pub database: Option<Database>,
+    /// True if the servers upload the archive of changes.
+    pub is_streaming: bool,
     pub oracle: Oracle,
+    pub damaged: Option<DamagedMember>,
     pub disks: Vec<Disk>,
     /// A write that each disk is known to have.
     pub on_disk: Vec<WriteId>,
@@ -101,6 +127,16 @@ impl World {
         if has("frequent-checks") {
             cluster = cluster.with(|node| node.env("QUORATE_TEST_BUCKET_CHECK_MS", "5000"));
         }
+        if has("frequent-comparisons") {
+            cluster = cluster.with(|node| node.env("QUORATE_TEST_AGREEMENT_MS", "1000"));
+        }
+        if has("frequent-hashes") {
+            // By default, etcd's check can take a minute, and etcd 3.5 skips its check at startup until it has a Raft
+            // snapshot.
+            cluster = cluster.with(|node| {
+                node.arg("--etcd-arg=experimental-compact-hash-check-time=2s").arg("--etcd-arg=snapshot-count=10")
+            });
+        }
         cluster.start_ready();
         if endpoint.is_none() && !has("init") {
             eventually("the founder's restart", || cluster.nodes().iter().find(|one| one.has_event("timing-changed")));
@@ -113,7 +149,9 @@ impl World {
             cluster,
             store,
             database,
+            is_streaming: !has("snapshots") && !has("network"),
             oracle: Oracle::default(),
+            damaged: None,
             disks: vec![Disk::Intact; count],
             on_disk: vec![0; count],
             backed_up: 0,
@@ -223,6 +261,15 @@ impl World {
         assert!(ran.code.is_none_or(|code| code == 0) || ran.error_code().is_some(), "{ran:#?}");
         self.oracle.discarded.extend(discards.filter(|_| ran.code == Some(0)));
         Some(ran)
+    }
+
+    /// Asserts that no server has ever accused a member that the test has not damaged.
+    pub fn check_accusations(&self) {
+        for node in self.cluster.nodes() {
+            let log = node.log();
+            let lines = self.oracle.false_accusations(&log);
+            assert!(lines.is_empty(), "{} has accused a healthy member: {lines:#?}", node.name);
+        }
     }
 
     /// Asserts that the running servers form one cluster, and that its data is right.
