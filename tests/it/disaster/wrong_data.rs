@@ -243,29 +243,25 @@ impl World {
         is_uploaded.then_some(snapshot)
     }
 
-    /// Restores a bucket that contains doubtful backups on a new machine. The restore may be refused, but it must never
-    /// produce wrong data, nor lose the write `in_damaged_snapshot` without `--accept-loss`.
+    /// Restores a copy of a bucket that contains doubtful backups on a new machine. The restore may be refused, but it
+    /// must never produce wrong data, nor lose the write `in_damaged_snapshot` silently. With `--copy`, the plan shows
+    /// the reason for which a real recovery would need `--accept-loss`.
     fn check_doubtful_bucket(&self, bucket: &Store, in_damaged_snapshot: Option<WriteId>) {
-        for accepts_loss in [false, true] {
-            let args: &[&str] = if accepts_loss { &["--copy", "--accept-loss"] } else { &["--copy"] };
-            let mut node = bare_machine();
-            let is_restored = self.tokens.iter().rev().any(|token| {
-                let ran = restore_from(bucket, &node, token, args);
-                let is_expected = ran.error_code().is_some_and(|code| EXPECTED_REFUSALS.contains(&code));
-                assert!(ran.code == Some(0) || is_expected, "{ran:#?}");
-                ran.code == Some(0)
-            });
-            println!("  restoring the bucket from the time of the detection with {args:?} succeeded: {is_restored}");
-            if !is_restored {
-                continue;
-            }
+        let mut node = bare_machine();
+        let restored = self.tokens.iter().rev().find_map(|token| {
+            let ran = restore_from(bucket, &node, token, &["--copy"]);
+            let is_expected = ran.error_code().is_some_and(|code| EXPECTED_REFUSALS.contains(&code));
+            assert!(ran.code == Some(0) || is_expected, "{ran:#?}");
+            (ran.code == Some(0)).then_some(ran)
+        });
+        println!("  restoring the bucket from the time of the detection succeeded: {}", restored.is_some());
+        let Some(restored) = restored else { return };
 
-            node.start_ready();
-            let present = self.ledger.ancestry(self.ledger.verify(&node.access()));
-            let has_lost = in_damaged_snapshot.is_some_and(|write| !present.contains(&write));
-            assert!(accepts_loss || !has_lost, "the restore has silently fallen back to an older backup");
-            node.kill_launcher();
-            return;
-        }
+        node.start_ready();
+        let present = self.ledger.ancestry(self.ledger.verify(&node.access()));
+        let has_lost = in_damaged_snapshot.is_some_and(|write| !present.contains(&write));
+        let plan = restored.err.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(!has_lost || plan.contains("had wrong data"), "the restore has fallen back silently: {restored:#?}");
+        node.kill_launcher();
     }
 }
