@@ -135,6 +135,29 @@ fn writes_during_a_deletion_do_not_split_it() {
     node.stop();
 }
 
+/// Regression test. A few unrelated deletions made `--yes` refuse.
+#[test]
+fn few_single_deletions_are_included_and_named() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    for key in ["/app/a", "/app/b", "/app/job1", "/app/job2", "/app/job3", "/app/repaired"] {
+        put(&node, key, "value");
+    }
+
+    // The repaired key is created again after the first deletion, and deleted with the prefix.
+    node.etcdctl(&["del", "/app/repaired"]);
+    node.quorate(&["undelete", "/app/", "--yes"]).succeeds();
+    for key in ["/app/job1", "/app/job2", "/app/job3"] {
+        node.etcdctl(&["del", key]);
+    }
+    node.etcdctl(&["del", "--prefix", "/app/"]);
+
+    let ran = node.quorate(&["undelete", "/app/", "--yes", "-ojson"]);
+    assert_eq!(json(&ran)["copied"], 6, "{ran:#?}");
+    assert!(ran.err.contains("/app/job1, /app/job2, /app/job3"), "{ran:#?}");
+    node.stop();
+}
+
 #[test]
 fn namespace_key_does_not_narrow_the_deletion_of_a_prefix() {
     let mut node = archiving(Node::new(&Etcd::usual()).config("datastore-endpoint: sqlite\n"));

@@ -5,6 +5,9 @@
 
 /// Revisions that are at most this many milliseconds apart belong to the same deletion.
 pub const MAX_PAUSE_MS: u64 = 10_000;
+/// This many single deletions are undone together with a larger deletion, if all of them fit into this period.
+const MAX_TOLERATED_SINGLES: usize = 10;
+const MAX_TOLERATED_SPAN_MS: u64 = 60_000;
 
 /// One or more consecutive revisions that have deleted keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,31 +60,46 @@ pub fn group(revisions: impl IntoIterator<Item = Deletion>) -> Vec<Deletion> {
     groups
 }
 
-/// How the keys of a deletion are spread over its revisions.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct DeletionShape {
-    /// The newest of the revisions that have deleted the most keys.
-    pub largest: Deletion,
-    /// The number of revisions that have deleted a single key.
-    pub singles: usize,
+/// Whether an application's routine deletions seem to be part of a deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoutineDeletions {
+    None,
+    /// A few single keys were deleted beside a larger deletion. They are undone too, and named in a warning.
+    Few,
+    /// The operator has to choose the keys.
+    Mixed,
 }
 
-impl DeletionShape {
-    #[must_use]
-    pub fn of(revisions: impl IntoIterator<Item = Deletion>) -> Self {
-        revisions.into_iter().fold(Self::default(), |Self { largest, singles }, one| Self {
-            largest: std::cmp::max_by_key(largest, one, |it| (it.keys, it.last_revision)),
-            singles: singles + usize::from(one.keys == 1),
-        })
+/// Returns the newest of the `parts` that have deleted the most keys.
+#[must_use]
+pub fn largest(parts: &[Deletion]) -> Deletion {
+    parts.iter().copied().max_by_key(|part| (part.keys, part.last_revision)).unwrap_or_default()
+}
+
+/// Judges the revisions of one deletion whose keys have not been brought back yet. The newest of those keys was
+/// created in the revision `last_created_in`. `whole` also has the revisions that have been repaired.
+#[must_use]
+pub fn routine_deletions(parts: &[Deletion], whole: &[Deletion], last_created_in: i64) -> RoutineDeletions {
+    if parts.len() < 2 {
+        return RoutineDeletions::None;
+    }
+    if parts.iter().any(|part| part.first_revision < last_created_in) {
+        return RoutineDeletions::Mixed;
     }
 
-    /// Checks whether an application's routine deletions seem to be part of `whole`. That is the case if one of its
-    /// keys was created after it began, or if a trickle of single keys surrounds a larger deletion.
-    #[must_use]
-    pub fn seems_mixed(&self, whole: &Deletion, last_created_in: i64) -> bool {
-        let is_trickle = self.singles >= 3 && whole.last_ms.saturating_sub(whole.first_ms) > MAX_PAUSE_MS;
-        self.largest.keys < whole.keys
-            && (last_created_in > whole.first_revision || (is_trickle && self.largest.keys > 1))
+    let singles = parts.iter().filter(|part| part.keys == 1).count();
+    let times = || parts.iter().map(|part| part.last_ms);
+    let span_ms = times().max().unwrap_or(0) - times().min().unwrap_or(0);
+
+    // Routine deletions remain routine after the larger deletion among them has been repaired.
+    if singles == 0 || largest(whole).keys <= 1 {
+        RoutineDeletions::None
+    } else if singles <= MAX_TOLERATED_SINGLES && span_ms <= MAX_TOLERATED_SPAN_MS {
+        RoutineDeletions::Few
+    } else if singles >= 3 && span_ms > MAX_PAUSE_MS {
+        RoutineDeletions::Mixed
+    } else {
+        RoutineDeletions::None
     }
 }
 
@@ -112,20 +130,34 @@ mod tests {
 
     #[test]
     fn routine_deletions_are_told_from_one_mistake() {
+        use RoutineDeletions::{Few, Mixed, None};
+        let before_prefix = |singles| [vec![1; singles], vec![3]].concat();
+
         for (keys, pause_ms, last_created_in, expected) in [
-            (&[1, 1, 1, 1][..], 4000, 9, false),
-            (&[1, 1, 1, 1], 4000, 12, true),
-            (&[1, 1, 1, 3], 4000, 9, true),
-            (&[1, 1, 1, 3], 100, 9, false),
-            (&[50, 50, 50, 1], 4000, 9, false),
-            // The same keys were deleted twice.
-            (&[0, 3], 100, 11, false),
+            (vec![1, 1, 1, 1], 4000, 9, None),
+            (vec![1, 1, 1, 1], 4000, 12, Mixed),
+            (vec![50, 50, 50], 4000, 9, None),
+            (vec![3], 100, 9, None),
+            (before_prefix(2), 4000, 9, Few),
+            (before_prefix(2), 4000, 11, Mixed),
+            (before_prefix(10), 6000, 9, Few),
+            (before_prefix(10), 6001, 9, Mixed),
+            (before_prefix(11), 1000, 9, Mixed),
+            // A script has deleted all of them at once.
+            (before_prefix(11), 100, 9, None),
         ] {
             let part = |(keys, at): (&usize, i64)| Deletion::at(10 + at, at.unsigned_abs() * pause_ms, *keys);
             let parts: Vec<_> = keys.iter().zip(0..).map(part).collect();
-            let whole = group(parts.iter().copied().rev())[0];
-            assert_eq!(DeletionShape::of(parts).seems_mixed(&whole, last_created_in), expected, "{keys:?}");
+            assert_eq!(routine_deletions(&parts, &parts, last_created_in), expected, "{keys:?} {pause_ms}");
         }
+    }
+
+    #[test]
+    fn long_run_is_still_refused_after_the_larger_deletion_is_repaired() {
+        let singles: Vec<_> = (0..20).map(|at: i64| Deletion::at(10 + at, at.unsigned_abs() * 4000, 1)).collect();
+        let whole = [&singles[..], &[Deletion::at(30, 80_000, 5)]].concat();
+        assert_eq!(routine_deletions(&singles, &whole, 9), RoutineDeletions::Mixed);
+        assert_eq!(routine_deletions(&singles, &singles, 9), RoutineDeletions::None);
     }
 
     proptest! {

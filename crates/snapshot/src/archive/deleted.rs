@@ -11,7 +11,7 @@ use quorate_base::clock;
 use quorate_base::error::AppError;
 use quorate_boltdb::keyspace::KeyChange;
 use quorate_etcd::changes::ClusterHead;
-use quorate_plan::archive::deletions::{self, Deletion, DeletionShape, MAX_PAUSE_MS};
+use quorate_plan::archive::deletions::{self, Deletion, MAX_PAUSE_MS};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 
@@ -72,7 +72,8 @@ pub struct FoundChange {
 pub struct DeletedKeys {
     /// The selected revisions. Their keys all had leases if no other keys were deleted.
     pub selected: Option<Deletion>,
-    pub shape: DeletionShape,
+    /// Each of those revisions, newest first.
+    pub parts: Vec<Deletion>,
     /// True if the last selected revision was recorded late, so that it was made before its recorded time.
     pub is_late: bool,
     /// The timeline of each deleting revision, newest first, with the last such revision.
@@ -473,12 +474,11 @@ impl DeletionSearch<'_> {
         let selected_keys = if namespace.is_some() { None } else { selected };
         gaps.extend(self.late_run(selected_keys).map(|run| run.gap.clone()));
 
+        let parts = open.iter().filter(|one| listed.contains(one.revision));
         let last_revision = selected.map(|all| all.last_revision);
         Ok(DeletedKeys {
             is_late: self.revisions.iter().any(|one| one.is_late && Some(one.revision) == last_revision),
-            shape: DeletionShape::of(
-                open.iter().filter(|one| listed.contains(one.revision)).map(DeletingRevision::as_deletion),
-            ),
+            parts: parts.map(DeletingRevision::as_deletion).collect(),
             last_change: self.last_change(),
             lost: lost.sum(),
             has_later_expiries: self.revisions.first().is_some_and(|newest| !listed.contains(newest.revision)),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_base::clock;
 use quorate_base::error::{AppError, diagnostic};
 use quorate_base::text::{format_ago, plural};
-use quorate_plan::archive::deletions::{Deletion, DeletionShape, MAX_PAUSE_MS};
+use quorate_plan::archive::deletions::{Deletion, MAX_PAUSE_MS};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::revert::RepairPolicy;
@@ -22,6 +22,7 @@ use quorate_snapshot::kubernetes;
 
 use super::period::{SearchPeriod, exact_limits, period_warnings};
 use super::request::{ArchiveGapError, OpenArchive, RepairRequest};
+use super::routine::{self, RoutineFinding};
 use crate::copy_back::deletion_check;
 use crate::copy_back::plan::RepairPlan;
 use crate::copy_back::selection::KeySelection;
@@ -297,42 +298,6 @@ fn count_keys_outside_namespace(
     )))
 }
 
-/// Returns the commands for the likely parts of `deletion`, if routine deletions seem to be mixed into it.
-fn choices_if_mixed(
-    request: &RepairRequest<'_>,
-    timeline: &Timeline,
-    deletion: &Deletion,
-    shape: &DeletionShape,
-    plan: &RepairPlan,
-) -> Option<Vec<String>> {
-    /// With more directories than this, a list of commands would not help.
-    const MAX_DIRECTORIES: usize = 4;
-
-    if !shape.seems_mixed(deletion, plan.keys.values().map(|saved| saved.create_revision).max()?) {
-        return None;
-    }
-
-    let limits = exact_limits(timeline, deletion);
-    let largest = shape.largest;
-    let mut directories = BTreeMap::<_, usize>::new();
-    for key in plan.keys.keys() {
-        let end = key.iter().enumerate().skip(request.scope.prefix.len() + 1).find(|(_, byte)| **byte == b'/');
-        *directories.entry(&key[..end.map_or(key.len(), |(at, _)| at + 1)]).or_default() += 1;
-    }
-
-    let keys = plural(largest.keys, "key");
-    let only = request.command(&exact_limits(timeline, &largest));
-    let mut choices = vec![format!("For only the {keys} last deleted at {}, run: {only}", zoned_time(largest.last_ms))];
-    if (2..=MAX_DIRECTORIES).contains(&directories.len()) && request.scope.namespace.is_none() {
-        choices.extend(directories.into_iter().map(|(prefix, count)| {
-            let only = request.command_for("undelete", &format!("{limits} --all-deletions"), prefix);
-            format!("For only the {} under {}, run: {only}", plural(count, "key"), shortened_key(prefix))
-        }));
-    }
-    choices.push(format!("For all of them, run: {}", request.command(&limits)));
-    Some(choices)
-}
-
 /// Returns a note on how to read the keys that `plan` skips because of their leases. `source` has their values.
 pub(super) fn leased_note(request: &RepairRequest<'_>, plan: &RepairPlan, source: &str) -> Option<String> {
     let key = plan.leased.first()?;
@@ -376,12 +341,15 @@ pub fn plan(
     let leased = keys.iter().filter(|(_, saved)| saved.lease != 0);
     let leased: BTreeMap<_, _> = leased.map(|(key, saved)| (key.clone(), source_of(saved))).collect();
 
+    let wanted = RepairPlan::new(RepairPolicy::Undelete, &selection, keys, None, writer)?;
+    let is_one_deletion = found.namespace.is_none() && !options.all_deletions;
+    let routine = if is_one_deletion { routine::find(request, &timeline, &deletion, &found, &wanted)? } else { None };
+
     let values: Box<dyn ValueSource> = match found.namespace.as_ref().and(state) {
         Some(state) => Box::new(state.file),
         None => Box::new(found.values),
     };
 
-    let wanted = RepairPlan::new(RepairPolicy::Undelete, &selection, keys, None, writer)?;
     notes.extend(related);
     let source = wanted.leased.first().and_then(|key| leased.get(key)).unwrap_or(&before);
     notes.extend(leased_note(request, &wanted, &source.to_string()));
@@ -407,15 +375,17 @@ pub fn plan(
     };
     let heading = format!("{since} {} ({age}), in {revisions}", zoned_time(last_ms));
 
-    if found.namespace.is_none()
-        && !options.all_deletions
-        && let Some(choices) = choices_if_mixed(request, &timeline, &deletion, &found.shape, &wanted)
-    {
-        if options.is_unattended && !options.period.starts_at_revision() {
+    match routine {
+        Some(RoutineFinding::Mixed(choices)) if options.is_unattended && !options.period.starts_at_revision() => {
             return Err(UndeleteRefusal::Mixed { when: heading, choices }.into());
         }
-        let choices = choices.join(". ");
-        notes.push(format!("an application's routine deletions seem to be among these keys. {choices}"));
+        Some(RoutineFinding::Mixed(choices)) => {
+            let choices = choices.join(". ");
+            notes.push(format!("an application's routine deletions seem to be among these keys. {choices}"));
+        }
+        Some(RoutineFinding::Few(warning)) if options.is_unattended => request.frontend.warn(&warning),
+        Some(RoutineFinding::Few(warning)) => notes.push(warning),
+        None => {}
     }
 
     Ok(UndeletePlan {

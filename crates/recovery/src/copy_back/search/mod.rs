@@ -7,5 +7,6 @@ pub mod deletion;
 pub mod earlier;
 pub mod period;
 pub mod request;
+mod routine;
 pub mod snapshots;
 pub mod target;
