@@ -17,6 +17,9 @@ pub struct RetiredData {
     /// The writes in this data that the cluster lacks. If this is set, the directory is never deleted automatically.
     #[serde(default)]
     pub missing: Option<MissingWrites>,
+    /// True if an operator has discarded those writes with an undo.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_undone: bool,
     /// Why the data was replaced, or `None` if an earlier version of quorate retired it.
     #[serde(default)]
     pub reason: Option<RetiredReason>,

@@ -33,6 +33,15 @@ pub struct Incarnation {
     /// decided to give up the writes after that backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestoredState>,
+    /// The revision in the database of the server that ended this incarnation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_revision: Option<i64>,
+    /// The revision of the data with which the next incarnation began, before any bump.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_revision: Option<i64>,
+    /// True if an operator has given up this incarnation with an undo.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_undone: bool,
 }
 
 /// How far a restored backup reaches.

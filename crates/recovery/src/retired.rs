@@ -22,7 +22,7 @@ use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::{log_end, log_end_of, writes_after};
 use quorate_plan::agreement::DataDifference;
 use quorate_plan::cluster_record::{ClusterRecord, ClusterRecordError};
-use quorate_plan::restore::{RetiredReason, known_until, outdated};
+use quorate_plan::restore::{self, RetiredReason, known_until, outdated};
 use quorate_sql::datastore;
 use serde::{Deserialize, Serialize};
 
@@ -196,6 +196,14 @@ pub fn list(data: &DataDir) -> Vec<RetiredData> {
     let mut found: Vec<RetiredData> =
         retired_dirs(data).iter().flat_map(|(dir, path)| list_in_dir(dir, path)).collect();
     found.sort_by_key(|aside| std::cmp::Reverse(aside.second));
+
+    for aside in found.iter_mut().filter(|aside| aside.missing.is_some()) {
+        let is_undone = |(present, old): (ClusterRecord, ClusterRecord)| {
+            present.lives.iter().rfind(|life| life.cluster_id == old.cluster_id).is_some_and(|life| life.is_undone)
+        };
+        aside.is_undone = aside.reason == Some(RetiredReason::Undo) || records_of(data, aside).is_some_and(is_undone);
+    }
+
     // An undo can only rename within one directory. Retired data in another directory has to be restored from its
     // database instead.
     let swapped = RecoveryDirs::of(data).ok().flatten();
@@ -212,6 +220,27 @@ pub fn list(data: &DataDir) -> Vec<RetiredData> {
         };
     }
     found
+}
+
+/// Returns the cluster record of the data in use, and the record of `old`.
+fn records_of(data: &DataDir, old: &RetiredData) -> Option<(ClusterRecord, ClusterRecord)> {
+    let (dir, _) = retired_dirs(data).into_iter().find(|(_, path)| old.path.parent() == Some(path))?;
+    let (_, held) = retired_dir(&dir, old.path.file_name()?)?;
+    Some((record_file::load(data).ok()??, read_record(&held).ok()??))
+}
+
+/// Returns the revision of `old` after which the data in use lacks its writes, if that is known.
+#[must_use]
+pub fn last_shared_revision(data: &DataDir, old: &RetiredData) -> Option<i64> {
+    use RetiredReason::{LaterLife, Rejoin, Reset, Restore, RestoreOfAll, Undo};
+
+    // Any other data has parted from its own incarnation, whose end says nothing about that.
+    if !matches!(old.reason?, Reset | Restore | RestoreOfAll | Undo | Rejoin | LaterLife) {
+        return None;
+    }
+
+    let (present, old) = records_of(data, old)?;
+    restore::last_shared_revision(&present, &old)
 }
 
 /// Checks whether an etcd data directory or `member` directory has no database, which makes it useless for an undo.
@@ -277,6 +306,7 @@ fn list_in_dir(dir: &DirHandle, path: &Path) -> Vec<RetiredData> {
             second,
             bytes: held.size(),
             missing: missing_writes(&held),
+            is_undone: false,
             reason,
             operation,
             revision,

@@ -118,6 +118,10 @@ impl RecoveryOperation<'_> {
         data.chown_to_etcd_user(&work.enter(&[StageDir::BUILT])?)?;
 
         self.end_with_newest_backup(&mut lives, before.as_ref(), &built);
+        if let Some(last) = lives.last_mut() {
+            last.next_revision = Some(built.revision_before);
+        }
+
         let mut after = self.new_cluster_record(before.as_ref(), expected, &spec, lives);
         after.expects_others = expected.members.len() == 1 && report.members_before > 1;
         after.former_servers.extend(servers_in_backup);
@@ -168,7 +172,14 @@ impl RecoveryOperation<'_> {
         } else {
             log_end(self.data).unwrap_or_default().map(|end| end.last)
         };
-        Ok(before.map(|cluster| cluster.incarnations_after(ended_at)).unwrap_or_default())
+        let Some(before) = before else { return Ok(Vec::new()) };
+
+        let mut lives = before.incarnations_after(ended_at);
+        if let Some(ended) = lives.last_mut().filter(|life| life.cluster_id == before.cluster_id) {
+            ended.ended_revision = Some(database_revision(self.data)).filter(|revision| *revision > 0);
+            ended.is_undone = self.options.action.is_undo();
+        }
+        Ok(lives)
     }
 
     /// Records how far the backup reaches if quorate has chosen it, so that each server can report its later writes.

@@ -130,11 +130,14 @@ impl RecoveryOperation<'_> {
 fn incarnations_after_undo(labelled: &ClusterRecord, before: Option<&ClusterRecord>) -> Vec<Incarnation> {
     let mut lives = labelled.lives.clone();
     for life in before.into_iter().flat_map(|before| before.incarnations_after(None)) {
-        match lives.iter_mut().find(|known| known.cluster_id == life.cluster_id) {
+        if let Some(known) = lives.iter_mut().find(|known| known.cluster_id == life.cluster_id) {
             // Take over the end time. For the incarnation being undone, that time is still unset, so it is recorded
             // later in this operation.
-            Some(known) => (known.ended, known.ended_since_boot) = (life.ended, life.ended_since_boot),
-            None => lives.push(Incarnation { ended_at: Some(LogPosition::default()), restored: None, ..life }),
+            known.ended = life.ended;
+            known.ended_since_boot = life.ended_since_boot;
+        } else {
+            let ended_at = Some(LogPosition::default());
+            lives.push(Incarnation { ended_at, restored: None, is_undone: true, ..life });
         }
     }
     lives.retain(|life| life.cluster_id != labelled.cluster_id);
@@ -163,7 +166,7 @@ mod tests {
         };
         let (first, second) = (record("c1", vec![]), record("c2", vec![life("c1", at(50), Some(100))]));
         let undone = incarnations_after_undo(&first, Some(&second));
-        assert_eq!(undone, [life("c2", Some(LogPosition::default()), None)]);
+        assert_eq!(undone, [Incarnation { is_undone: true, ..life("c2", Some(LogPosition::default()), None) }]);
         // Undo the undo. The second cluster was restored or reset from the first, which now ends again.
         let first = record("c1", undone);
         assert_eq!(incarnations_after_undo(&second, Some(&first)), [life("c1", at(50), None)]);

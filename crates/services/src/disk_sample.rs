@@ -130,10 +130,14 @@ impl DiskSampler {
     }
 
     /// Returns each retired data directory that contains writes which the cluster lacks, with the number of those
-    /// writes, as of the last sample.
+    /// writes, as of the last sample. It leaves out the writes that an undo has discarded.
     pub fn retired_with_missing_writes(&self) -> Vec<(PathBuf, u64)> {
         let last = self.last.lock().clone();
-        last.old_data.iter().filter_map(|old| Some((old.path.clone(), old.missing?.writes))).collect()
+        last.old_data
+            .iter()
+            .filter(|old| !old.is_undone)
+            .filter_map(|old| Some((old.path.clone(), old.missing?.writes)))
+            .collect()
     }
 
     /// Returns the path of a missing certificate or key, as of the last sample.

@@ -463,7 +463,7 @@ impl StatusTable {
 
     /// Adds only the size of the old data, unless it has writes that the cluster lacks.
     fn old_data_summary(&mut self, status: &ServerStatus) {
-        if status.old_data.iter().any(|old| old.missing.is_some()) {
+        if status.old_data.iter().any(|old| old.missing.is_some() && !old.is_undone) {
             self.old_data(status);
         } else if !status.old_data.is_empty() && status.member.is_some() {
             let size = format_bytes(status.old_data.iter().map(|old| old.bytes).sum());

@@ -28,7 +28,7 @@
 //! | `client…` | `client_certificate_problems` | `services::client_certs` |
 //! | `client-urls-not-served` | `client_access::refusal_problem` | `services::client_urls` |
 //! | `copies-differ` | `differing_copies_problem`, `wrong_data::assess` | `services::etcd_health`, `services::agreement` |
-//! | `writes-not-in-cluster` | `retired_writes_problems` | `quorate_recovery::retired` |
+//! | `writes-not-in-cluster` | `retired` | `quorate_recovery::retired` |
 //! | `cluster-conflict` | `diverged_cluster_problem` | `services::cluster::reset_watch` |
 //! | `address-unavailable` | `lost_address_problem` | `services::condition` |
 //! | `host-not-switched` | [`assess`] | `launcher::start::advertised_host` |
@@ -44,6 +44,7 @@ mod external;
 mod facts;
 mod heartbeat;
 mod quota;
+mod retired;
 mod storage;
 mod wrong_data;
 
@@ -58,6 +59,7 @@ pub use self::facts::{
     QUOTA_WARNING_PERCENT, RescueSnapshot, ServerFacts, StorageFacts, WatchedDisk, WrongMember, is_near_quota,
 };
 pub use self::heartbeat::heartbeat_blocker;
+pub use self::retired::undone_writes_warning;
 pub use self::storage::{is_of_open_files, stops_etcd};
 use crate::check_row::{EXPIRY_WARNING_DAYS, max_snapshot_age};
 use crate::client_access::refusal_problem;
@@ -65,7 +67,6 @@ use crate::cluster_health;
 use crate::command::{advise, listed};
 use crate::condition::{HealthCondition, HealthProblem, problem};
 use crate::defrag::has_room;
-use crate::restore::lacking;
 use crate::restore_vote::VoteStalled;
 
 /// The server is degraded if etcd exits this many times within [`CRASH_LOOP_WINDOW`].
@@ -336,7 +337,7 @@ fn degraded_problems(seen: &ServerFacts) -> Vec<HealthProblem> {
     problems.extend(differing_copies_problem(seen));
     problems.extend(wrong_data::assess(seen));
     problems.extend(duplicate_member_id_problem(seen));
-    problems.extend(retired_writes_problems(seen));
+    problems.extend(retired::problems(seen));
     problems.extend(client_certificate_problems(seen));
 
     problems.extend(seen.client_over_limit.map(|address| {
@@ -483,27 +484,6 @@ fn duplicate_member_id_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let next = "on the copied server, stop quorate, move its data directory aside, and start it again with the token"
         .to_owned();
     Some(problem(HealthCondition::Degraded, ErrorCode::MemberCloned, message, next))
-}
-
-/// Reports retired data that has writes missing from the cluster. Only an operator may delete it.
-fn retired_writes_problems(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> + '_ {
-    seen.kept.iter().map(|(path, writes)| {
-        let old = &path.to_string_lossy();
-        let invocation = &seen.invocation;
-        let save = invocation.action(&["etcd-snapshot", "save"]);
-        let diff = invocation.action(&["etcd-snapshot", "diff", "latest", old]);
-        let copy = invocation.action(&["etcd-snapshot", "copy-back", old, "--all", "--skip-leased"]);
-        let delete = invocation.action(&["space", "--delete-old", old]).when(ActionCondition::LossAccepted);
-        let text = format!(
-            "see which keys differ (+ marks keys that are only in the old data): {save} && {diff}. To copy back the \
-             keys that no longer exist: {copy}. Neither command covers changes to users and roles. If you are sure \
-             that you will never return to the old data, delete it: {delete}"
-        );
-        let next = Advice::new(text, [save, diff, copy.when(ActionCondition::KeysWanted), delete]);
-        let message =
-            format!("{} contains {} missing from the data that replaced it", path.display(), lacking(*writes));
-        problem(HealthCondition::Degraded, ErrorCode::WritesNotInCluster, message, next)
-    })
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub use self::identity::{GivenToken, IdentityDecision, LocalCas, SealedCas, deci
 pub use self::interruption::{
     InterruptedSwap, InterruptionAction, JournalPhase, SwapRecovery, on_interruption, recover,
 };
-pub use self::retired::{RetiredReason, known_until, lacking, outdated};
+pub use self::retired::{RetiredReason, known_until, lacking, last_shared_revision, outdated};
 
 /// The revision bump of a restore if the clock cannot be used (see [`crate::revision`]).
 ///

@@ -86,6 +86,22 @@ pub fn known_until(present: &ClusterRecord, own_end: Option<LogPosition>, cluste
     present.lives.iter().rfind(|life| life.cluster_id == cluster_id)?.ended_at
 }
 
+/// Returns the revision of the retired data `old` after which the data of `present` lacks its writes, if the records
+/// have it.
+#[must_use]
+pub fn last_shared_revision(present: &ClusterRecord, old: &ClusterRecord) -> Option<i64> {
+    if present.cluster_id == old.cluster_id {
+        return None;
+    }
+
+    let life = present.lives.iter().rfind(|life| life.cluster_id == old.cluster_id)?;
+    if life.ended_at == Some(LogPosition::default()) {
+        // The present data has nothing from that incarnation, so everything since its start is missing.
+        return old.lives.last()?.next_revision;
+    }
+    life.restored.map(|restored| restored.revision).or(life.ended_revision)
+}
+
 /// Returns the retired data directories to delete, so that only the newest `keep` remain. Each entry of `aside` is the
 /// Unix time at which a directory was retired, and the directory.
 #[must_use]
@@ -97,7 +113,7 @@ pub fn outdated<T: Clone>(mut aside: Vec<(u64, T)>, keep: usize) -> Vec<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::incarnation::Incarnation;
+    use crate::incarnation::{Incarnation, RestoredState};
 
     /// The writes that a cluster lacks depend on its own history, so an undo changes them.
     #[test]
@@ -126,5 +142,28 @@ mod tests {
     fn the_oldest_go() {
         assert_eq!(outdated(vec![(3, "c"), (1, "a"), (2, "b")], 2), ["a"]);
         assert!(outdated(vec![(1, "a")], 3).is_empty());
+    }
+
+    #[test]
+    fn lost_writes_begin_where_the_two_histories_parted() {
+        let record = |cluster_id: &str, life: Incarnation| ClusterRecord {
+            cluster_id: cluster_id.into(),
+            lives: vec![life],
+            ..ClusterRecord::default()
+        };
+        let old = record("old", Incarnation { next_revision: Some(7), ..Incarnation::default() });
+        let ended = Incarnation { cluster_id: "old".into(), ended_revision: Some(20), ..Incarnation::default() };
+        let backup = RestoredState { revision: 15, ..RestoredState::default() };
+
+        for (what, life, expected) in [
+            ("a reset", Incarnation { ended_at: Some(LogPosition { term: 2, index: 30 }), ..ended.clone() }, Some(20)),
+            ("an undo", Incarnation { ended_at: Some(LogPosition::default()), ..ended.clone() }, Some(7)),
+            ("the newest backup", Incarnation { restored: Some(backup), ..ended.clone() }, Some(15)),
+            ("an earlier version", Incarnation { ended_revision: None, ..ended.clone() }, None),
+            ("another cluster", Incarnation { cluster_id: "other".into(), ..ended.clone() }, None),
+        ] {
+            assert_eq!(last_shared_revision(&record("new", life), &old), expected, "{what}");
+        }
+        assert_eq!(last_shared_revision(&record("old", ended), &old), None, "the same incarnation has diverged");
     }
 }

@@ -247,7 +247,7 @@ pub(crate) fn check_undo(config: &Config, data: &DataDir, options: &RecoveryOpti
     Err(SharedRefusal::UndoDiverged {
         copy_back: config
             .invocation
-            .command(&format!("etcd-snapshot copy-back {} --all --skip-leased", shell::quote_path(&old.path))),
+            .command(&format!("etcd-snapshot copy-back {} --lost-writes", shell::quote_path(&old.path))),
         force: config.invocation.server(&format!("--undo-reset={name} --force")),
     }
     .into())

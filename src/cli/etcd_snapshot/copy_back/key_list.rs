@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use quorate_api::keys::PlannedKey;
 use quorate_base::text::escape_control;
-use quorate_recovery::copy_back::plan::MAX_LISTED_KEYS;
+use quorate_recovery::copy_back::plan::{MAX_LISTED_KEYS, RepairPlan};
+use quorate_snapshot::display::escape_key;
 use serde::{Serialize, Serializer};
 
 use crate::cli::key_argument::{key_item, shortened_key};
@@ -70,4 +71,11 @@ impl PlanText {
             self.text += output::format_advice(note, 12).trim_start();
         }
     }
+}
+
+/// Lists the keys that would be written, with `+` for a missing key and `~` for a key that would be overwritten.
+pub(super) fn key_lines(wanted: &RepairPlan) -> String {
+    let line =
+        |key: &Vec<u8>| format!("{} {}\n", if wanted.differing.contains_key(key) { '~' } else { '+' }, escape_key(key));
+    wanted.keys.keys().map(line).collect()
 }

@@ -3,6 +3,7 @@
 
 mod history;
 mod key_list;
+mod lost_writes;
 pub(in crate::cli) mod revert;
 mod selection;
 mod transfer;
@@ -26,9 +27,9 @@ use quorate_recovery::copy_back::writer::KeyWriter;
 use quorate_recovery::retired;
 use quorate_recovery::retired::RetiredData;
 use quorate_snapshot::browse;
-use quorate_snapshot::display::escape_key;
 use quorate_snapshot::file::SnapshotFile;
 
+use self::key_list::key_lines;
 use self::selection::{SelectionFlags, texts};
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::context::SnapshotContext;
@@ -64,10 +65,13 @@ pub(super) struct CopyBackArgs {
     /// Skip keys that had a lease, such as locks, instead of copying them as permanent keys
     #[arg(long, conflicts_with = "overwrite")]
     skip_leased: bool,
+    /// From an old data directory, copy only the keys that its lost writes have written, and list them first
+    #[arg(long, conflicts_with = "rev")]
+    lost_writes: bool,
     /// List the keys, without writing any
     #[arg(long)]
     dry_run: bool,
-    /// With --overwrite or an external etcd, do not ask for confirmation
+    /// With --overwrite, --lost-writes or an external etcd, do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
     /// Output format
@@ -97,6 +101,13 @@ diagnostic! { CopyBackError {
 }}
 
 impl CopyBackArgs {
+    /// Returns the selected keys. `--lost-writes` is a selection by itself.
+    fn selection(&self) -> KeySelection {
+        let mut keys = self.keys.clone();
+        keys.all |= self.lost_writes && keys.prefixes().is_empty() && keys.namespaces.is_empty();
+        keys.selection()
+    }
+
     /// Returns the options that select `keys` and the revision, quoted for a shell.
     fn selection_options(&self, keys: &KeySelection) -> String {
         let keys = keys.to_shell_options();
@@ -115,16 +126,17 @@ fn retry_command(config: &Config, snapshot: &str, args: &CopyBackArgs) -> String
     } else {
         ""
     };
+    let lost = if args.lost_writes { " --lost-writes" } else { "" };
     format!(
-        "{command} {} {}{policy}{}",
+        "{command} {} {}{policy}{lost}{}",
         quote(snapshot),
-        args.selection_options(&args.keys.selection()),
+        args.selection_options(&args.selection()),
         args.etcd.to_shell_options()
     )
 }
 
 fn validate_selection(args: &CopyBackArgs) -> Result<(), CopyBackError> {
-    if args.keys.is_missing() {
+    if args.keys.is_missing() && !(args.lost_writes && args.keys.prefixes().is_empty()) {
         return Err(CopyBackError::NoPrefix);
     }
     if args.keys.prefixes().iter().any(|prefix| prefix.bytes().starts_with(QUORATE_KEY_PREFIX.as_bytes())) {
@@ -141,19 +153,20 @@ pub(super) fn run(
 ) -> Result<AppExitCode, AppError> {
     validate_selection(args)?;
     let external = args.etcd.resolve(config, given)?.into_external();
+    let old = if args.lost_writes { Some(lost_writes::find_old_data(config, &args.snapshot)?) } else { None };
     interrupt::set_message("no key was written");
     let (got, snapshot) = transfer::open_verified(context, &args.snapshot)?;
 
-    let selection = args.keys.selection();
+    let selection = args.selection();
     let (policy, content) = if args.overwrite {
         (RepairPolicy::Overwrite, browse::ValueDetail::Digest)
-    } else if args.skip_leased {
+    } else if args.skip_leased || args.lost_writes {
         (RepairPolicy::Undelete, browse::ValueDetail::Length)
     } else {
         (RepairPolicy::CopyMissing, browse::ValueDetail::Length)
     };
     let listed = browse::list_matching(&snapshot, |key| selection.contains(key), args.rev, content);
-    let keys = listed.map_err(browse_error(&snapshot.path))?;
+    let mut keys = listed.map_err(browse_error(&snapshot.path))?;
 
     // Require a match for every prefix and namespace, so that a single typo does not go unnoticed.
     if let Some(empty) = selection.parts().find(|part| !keys.keys().any(|key| part.contains(key))) {
@@ -161,6 +174,8 @@ pub(super) fn run(
         let selection = escape_control(&args.selection_options(&empty));
         return Err(CopyBackError::NoKeys { snapshot: got.shown, selection, list }.into());
     }
+
+    let lost = old.map(|old| lost_writes::select(config, &old, &mut keys));
 
     let job = JobControl::default();
     let mut writer = KeyWriter::connect(config, transfer::destination(config, external)?, &job)?;
@@ -177,11 +192,17 @@ pub(super) fn run(
         dry_run: args.dry_run,
         ..wanted.summary()
     };
-    let skipped = if args.skip_leased {
+    let skipped = if let Some(lost) = &lost {
+        lost.closing_note(&wanted, args.overwrite)
+    } else if args.skip_leased {
         format!("quorate: left out {} with a lease\n", plural(wanted.leased.len(), "key"))
     } else {
         skipped_note(&snapshot, &summary, &mut writer, args)
     };
+
+    if let Some(lost) = &lost {
+        lost.warn_if_inexact();
+    }
 
     if args.dry_run {
         wanted.count_dry_run(&mut summary);
@@ -191,7 +212,9 @@ pub(super) fn run(
     if transfer::warn_if_external(&writer, &wanted) {
         confirm::confirm_or_proceed("Write these keys?", args.yes)?;
     }
-    if !wanted.differing.is_empty() {
+    if let Some(lost) = &lost {
+        lost.review(&wanted, args.output, args.yes)?;
+    } else if !wanted.differing.is_empty() {
         let keys = plural(wanted.differing.len(), "existing key");
         confirm::confirm_or_proceed(&format!("Overwrite {keys} with the values from the snapshot?"), args.yes)?;
     }
@@ -204,7 +227,7 @@ pub(super) fn run(
 
     let ended = print_summary(&summary, args)?;
     output::print_note(&skipped);
-    if args.keys.all && args.keys.excluded.is_empty() {
+    if args.keys.all && args.keys.excluded.is_empty() && !args.lost_writes {
         print_retired_data_note(config, Path::new(&args.snapshot));
     }
     Ok(ended)
@@ -239,13 +262,10 @@ fn count_differing(snapshot: &SnapshotFile, writer: &mut KeyWriter<'_>, args: &C
     Some(RepairPlan::new(RepairPolicy::Overwrite, &selection, keys, None, writer).ok()?.differing.len())
 }
 
-/// Lists the keys that would be written, with `+` for a missing key and `~` for a key that would be overwritten.
 fn print_dry_run(summary: &CopyBackSummary, wanted: &RepairPlan, args: &CopyBackArgs) -> Result<AppExitCode, AppError> {
     let keys = || wanted.keys.keys().map(|key| (key, wanted.differing.contains_key(key)));
     if args.output == OutputFormat::Table {
-        let lines =
-            keys().map(|(key, overwrites)| format!("{} {}\n", if overwrites { '~' } else { '+' }, escape_key(key)));
-        output::print_stdout(&lines.collect::<String>())?;
+        output::print_stdout(&key_lines(wanted))?;
         return print_summary(summary, args);
     }
     let mut result = serde_json::to_value(summary).unwrap_or_default();
@@ -263,7 +283,7 @@ fn print_dry_run(summary: &CopyBackSummary, wanted: &RepairPlan, args: &CopyBack
 /// reporting such data until it is deleted.
 fn print_retired_data_note(config: &Config, given: &Path) {
     let is_given = |old: &RetiredData| old.path.canonicalize().ok() == given.canonicalize().ok();
-    if retired::list(&config.data()).iter().any(|old| old.missing.is_some() && is_given(old)) {
+    if retired::list(&config.data()).iter().any(|old| old.missing.is_some() && !old.is_undone && is_given(old)) {
         output::print_note(&format!(
             "quorate: every key from the old data now exists, but lost deletions are not replayed, and lost \
              updates are only copied with --overwrite. Before you delete the data, save a snapshot and compare the \
