@@ -171,6 +171,19 @@ groups:
             The backups have writes that it lacks. To recover them or to accept the loss, run `quorate status`.
           runbook: docs/recover/copies.md#a-machine-came-back-from-an-older-image
 
+      - alert: QuorateRestoreBlocked
+        expr: >-
+          max by (cluster) (quorate_restore_blocked) == 1
+          unless max by (cluster) (quorate_external_etcd_went_back or quorate_etcd_went_back) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A restore from the bucket on a new machine would ask or refuse."
+          description: >-
+            An unattended recovery would fail. To see the cause and the command that removes it, run `quorate status`.
+          runbook: docs/reference/backup-rules.md#two-heads
+
       - alert: QuorateCopiesDiffer
         expr: max by (cluster) (quorate_copies_differ) == 1
         for: 1m

@@ -185,6 +185,19 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="QuorateEtcdWentBack", alertstate="firing", severity="critical", cluster="prod"}', value: 1}
 
+  - name: a restore on a new machine would ask
+    interval: 1m
+    input_series:
+      - {series: 'quorate_restore_blocked{cluster="prod", instance="node1"}', values: '0 1x20'}
+      # The operator chooses a history within ten minutes.
+      - {series: 'quorate_restore_blocked{cluster="test", instance="node1"}', values: '1x9 0x11'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 17m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="QuorateRestoreBlocked", alertstate="firing", severity="warning", cluster="prod"}', value: 1}
+
   - name: members differ in their data
     interval: 1m
     input_series:

@@ -50,6 +50,9 @@ pub async fn resolve(
     let resolving = async {
         let resolved = locator.resolve(named, flush).await?;
         let mut provenance = resolved.provenance(locator).await;
+        provenance.refuse_contested()?;
+        provenance.notes.extend(provenance.choice_note.take());
+
         if intent.stops_at(RestoreObstacle::UncertainTime) {
             provenance.refuse_uncertain()?;
         }

@@ -117,8 +117,17 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     let bucket_prune_failure = if s3.is_on { history.bucket_prune_failure } else { None };
 
     let is_external = state.context.external.is_some();
-    let archive = state.snapshots.archive.facts(&state.snapshots.settings());
+    let mut external = state.context.external.as_ref().map(|service| service.facts());
+    if let Some(facts) = external.as_mut().filter(|facts| facts.rollback.is_none()) {
+        facts.rollback.clone_from(&state.snapshots.outlook.lock().rollback);
+    }
+
+    let mut archive = state.snapshots.archive.facts(&state.snapshots.settings());
     let history_conflicts = state.snapshots.timelines.borrow().conflicts.clone();
+    // The bucket is expected to grow while a move pauses its pruning.
+    if state.snapshots.timelines.borrow().move_warning.is_some() {
+        archive.bucket_bytes = 0;
+    }
 
     let expired_ca = if is_external { None } else { expired_ca(state) };
 
@@ -133,7 +142,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     let other_life = state.incarnation.borrow().competing_cluster().cloned();
 
     ServerFacts {
-        external: state.context.external.as_ref().map(|service| service.facts()),
+        external,
         archive,
         history_conflicts,
         at_risk: at_risk(&state.snapshots, &state.view),

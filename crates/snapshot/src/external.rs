@@ -113,6 +113,11 @@ impl<'a> ExternalHistory<'a> {
         &self.snapshots[..self.rollback.unwrap_or(0)]
     }
 
+    #[must_use]
+    pub fn newest(&self) -> Option<&'a ListedSnapshot> {
+        self.snapshots.last().copied()
+    }
+
     /// Returns the first snapshot after etcd last went back.
     #[must_use]
     pub fn first_after_rollback(&self) -> Option<&'a ListedSnapshot> {

@@ -135,6 +135,10 @@ pub struct Provenance {
     /// Set if later revisions may also have been written before the time that the operator has named, or if only
     /// doubtful backups have the newest writes.
     pub uncertain: Option<ErrorReport>,
+    /// Set if `latest` or `@latest` has selected the data of an external etcd that had lost writes.
+    pub contested: Option<ErrorReport>,
+    /// Says how to give up the other histories, if the data is from one of several.
+    pub choice_note: Option<String>,
     /// True if that time is after the end of the archive, so that a server may have later revisions from before it.
     pub is_past_end: bool,
     /// Names the timeline, its servers, and who began it.
@@ -227,9 +231,19 @@ impl Provenance {
     /// Describes the data at `point`. `is_latest` is true if the operator has asked for the newest snapshot.
     fn of_point(catalog: &Catalog, point: ArchivePoint, is_latest: bool) -> Self {
         let timeline = catalog.describe_timeline(&point.timeline);
-        let notes = [origin_note(point.revision, &timeline)].into_iter().chain(catalog.copy_note(&point)).collect();
-        let cluster = catalog.describe_only_cluster(&point.timeline);
-        let mut found = Self { timeline: Some(timeline), cluster, notes, ..Self::default() };
+        let mut notes = vec![origin_note(point.revision, &timeline)];
+        notes.extend(catalog.copy_note(&point));
+        notes.extend(catalog.move_note(&point));
+
+        let mut found = Self {
+            timeline: Some(timeline),
+            cluster: catalog.describe_only_cluster(&point.timeline),
+            contested: if is_latest { catalog.rollback_question(&point) } else { None },
+            choice_note: catalog.choice_note(&point),
+            notes,
+            ..Self::default()
+        };
+
         if let Some(history) = catalog.history_with(&point.timeline) {
             let revision = catalog.graph.summary(&history.head).last_revision;
             found.history_end = Some(ArchivePoint { timeline: history.head.clone(), revision });
@@ -262,6 +276,11 @@ impl Provenance {
             found.notes.extend(listed.manifest.as_ref().and_then(doubt::warning));
         }
         found
+    }
+
+    /// Fails if quorate has chosen the data, although an external etcd had lost writes before it.
+    pub fn refuse_contested(&self) -> Result<(), AppError> {
+        self.contested.clone().map_or(Ok(()), |report| Err(report.into()))
     }
 
     /// Fails if a time may have selected outdated data.
@@ -401,7 +420,11 @@ impl ResolvedBackup {
     pub async fn provenance(&self, locator: &SnapshotLocator) -> Provenance {
         let (located, manifest) = match &self.data {
             ResolvedData::Moment { reader, point } => {
+                let moment = crate::archive::local_moment::parse(&self.named).ok();
+                let is_newest =
+                    moment.is_some_and(|one| one.position == ArchivePosition::Latest && one.timeline.is_none());
                 return Provenance {
+                    contested: if is_newest { reader.catalog.rollback_question(point) } else { None },
                     uncertain: reader.uncertainty(point, &self.named).map(|error| ErrorReport::of(&error)),
                     is_past_end: reader.is_past_end,
                     ..Provenance::of_point(&reader.catalog, point.clone(), false)

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_base::clock;
-use quorate_base::error::{AppError, AppExitCode, diagnostic};
+use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
 use quorate_config::RawOptions;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::at_risk::{DataAtRisk, RiskExtent};
@@ -71,8 +71,8 @@ enum BackupsVerb {
 
 /// Confirm that this cluster has moved to other machines, and is not a clone
 ///
-/// Until then, the cluster prunes nothing in the bucket, and a restore on a new machine asks whether to use the writes
-/// since the move. Run this on a server of the moved cluster, and never on a clone.
+/// After a move, the cluster prunes nothing in the bucket for seven days, and the plan of a restore names the state
+/// before the move. This command ends both. Run it on a server of the real cluster, and never on a clone.
 #[derive(Debug, clap::Args)]
 struct ConfirmArgs {
     /// Do not ask for confirmation
@@ -104,7 +104,7 @@ struct NotABucketUrl;
 diagnostic!(NotABucketUrl => Usage("to show this server's backups, run: quorate backups"));
 
 #[derive(Debug, thiserror::Error)]
-#[error("no cluster has moved to this machine; nothing was confirmed")]
+#[error("this machine has no cluster; nothing was confirmed")]
 struct NotMovedHere;
 
 diagnostic!(NotMovedHere => RequestRefused("run this command on a running server whose `quorate status` asks for it"));
@@ -146,7 +146,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     // The figure is about the server's own bucket, so it would mislead beside any other listing.
     let is_own = args.verb.is_none() && args.url.is_none() && context.stores.overrides.is_empty();
     let status = if is_own { block_on(fetch_fresh(&context.stores.data, STATUS_TIMEOUT))?.ok() } else { None };
-    let at_risk = status.and_then(|status| status.at_risk);
+    let (at_risk, warnings) = status.map(|status| (status.at_risk, status.warnings)).unwrap_or_default();
 
     let mut catalog = block_on(async {
         context.flush_archive().await;
@@ -168,9 +168,10 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
                 let what = doubt.message_with_causes();
                 output::print_stderr(&format!("quorate: warning: the newest state may be ambiguous: {what}\n{next}"));
             }
-            if let Some(moved) = catalog.move_warning(&config.invocation) {
-                let next = output::format_next_step(&moved.next, 2);
-                output::print_stderr(&format!("quorate: warning: {}\n{next}", moved.message));
+            let questions = warnings.into_iter().filter(|warning| warning.code == ErrorCode::SnapshotAmbiguous);
+            for warning in questions.chain(catalog.move_warning(&config.invocation)) {
+                let next = output::format_next_step(&warning.next, 2);
+                output::print_stderr(&format!("quorate: warning: {}\n{next}", warning.message));
             }
 
             if catalog.choice.candidates().len() > 1 {
@@ -270,16 +271,16 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
 
 fn confirm_move(context: &SnapshotContext, catalog: &Catalog, is_confirmed: bool) -> Result<(), AppError> {
     catalog.require_all_stores()?;
+    if catalog.viewer.timeline.is_none() {
+        return Err(NotMovedHere.into());
+    }
     let Some(record) = catalog.move_confirmation() else {
-        if catalog.viewer.timeline.is_none() || catalog.is_move_unconfirmed() {
-            return Err(NotMovedHere.into());
-        }
         return Ok(output::print_stdout("nothing was changed, because this cluster has no unconfirmed move\n")?);
     };
-    let moved = format!("{} to this machine at {}", record.timeline, zoned_second(record.time_ms));
+    let moved = format!("{} to another machine at {}", record.timeline, zoned_second(record.time_ms));
     output::print_stderr(&output::labelled_row("moved", &moved));
     let file = RecordFile::sign(&record)?;
-    confirm::confirm("Is this the real cluster, so that a restore may use its writes without asking?", is_confirmed)?;
+    confirm::confirm("Is this the real cluster, so that it may prune the bucket?", is_confirmed)?;
     store_record(context, catalog, &file)?;
     Ok(output::print_stdout(&format!("confirmed that this cluster continues the timeline {}\n", record.timeline))?)
 }

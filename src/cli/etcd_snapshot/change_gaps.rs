@@ -19,6 +19,8 @@ const MAX_REFERRALS: usize = 3;
 fn known_gaps(reader: &ArchiveReader, index: &ArchiveIndex) -> Vec<HistoryGap> {
     let mut gaps = Vec::new();
     for timeline in index.timelines() {
+        gaps.extend(gap_after_fork(reader, index, timeline));
+
         let runs = index.runs(timeline);
         for (at, run) in runs.iter().enumerate() {
             let resumed = runs.get(at + 1).and_then(|next| index.segment_with(timeline, next.first));
@@ -44,6 +46,23 @@ fn known_gaps(reader: &ArchiveReader, index: &ArchiveIndex) -> Vec<HistoryGap> {
     gaps
 }
 
+/// Returns the revisions that clients wrote after a rollback or a copy, but before the archive began on `timeline`. The
+/// other side of the fork has different changes there.
+fn gap_after_fork(reader: &ArchiveReader, index: &ArchiveIndex, timeline: &Timeline) -> Option<HistoryGap> {
+    let fork = reader.catalog.graph.fork_point(&reader.catalog.facts, timeline)?;
+    let before = index.segment_with(&fork.timeline, fork.revision)?;
+    let first = index.segments_of(timeline).min_by_key(|segment| segment.name.first)?;
+
+    (first.name.first > fork.revision + 1).then(|| HistoryGap {
+        kind: GapKind::Missing,
+        timeline: timeline.clone(),
+        first: Some(fork.revision + 1),
+        last: first.name.first - 1,
+        from_ms: before.name.first_ms,
+        to_ms: first.name.first_ms,
+    })
+}
+
 /// Revisions that are missing from a list.
 #[derive(serde::Serialize)]
 pub(super) struct ListedGap {
@@ -63,7 +82,7 @@ pub(super) async fn warn(
     is_recording: bool,
 ) -> Vec<ListedGap> {
     let mut listed = Vec::new();
-    let Ok(history) = reader.select(filter.timeline.as_ref(), "the list of changes") else { return listed };
+    let Ok(history) = reader.listed_history(filter) else { return listed };
     let mut index = reader.catalog.seen();
     index.retain_timelines(|timeline| history.contains(timeline));
 

@@ -265,7 +265,11 @@ fn print_changes(list: &ChangeList, undo: Option<&str>) -> Result<(), AppError> 
     for one in &list.revisions {
         let time = zoned_time(one.time.ms);
         let mark = if one.time.is_late { '*' } else { ' ' };
-        let discarded = if one.is_discarded { " (discarded by a restore)" } else { "" };
+        let discarded = match (one.is_diverged, one.is_discarded) {
+            (true, _) => " (a clone's, or lost in a rollback)",
+            (false, true) => " (discarded by a restore)",
+            (false, false) => "",
+        };
         for (kind, ChangedKeys { count, first, last, .. }) in &one.changes {
             let keys = match count {
                 1 => shortened_key(first),

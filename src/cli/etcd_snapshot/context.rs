@@ -396,6 +396,7 @@ impl SnapshotContext {
                 let resolved = locator.resolve(named, flush).await?;
                 let origin =
                     if request.shows_origin { resolved.provenance(&locator).await } else { Provenance::default() };
+                origin.refuse_contested()?;
                 (resolved, origin)
             };
             if request.refuses_uncertain && resolved.snapshot().is_none() {

@@ -206,7 +206,8 @@ impl RestoreSummary {
         let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
 
         row("restore", &self.restores);
-        if let Some(BackupOrigin { cluster: None, timeline: Some(from), .. }) = &self.source {
+        if let Some(from) = self.source.as_ref().and_then(|origin| origin.cluster.as_ref().or(origin.timeline.as_ref()))
+        {
             row("from", from);
         }
         if let Some(keys) = self.keys {

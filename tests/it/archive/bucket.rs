@@ -112,7 +112,7 @@ pub(super) fn age_by_one_base(node: &Node, store: &Store, clock: i64) {
     });
 }
 
-pub(super) fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
+pub fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
     let _ = fs::remove_dir_all(to);
     crate::kit::copy_dir(from, to);
 }

@@ -8,15 +8,15 @@ use super::bucket::{copy_dir, uploading, uploading_config, wait_uploaded};
 use super::{put, segments, wait_restorable};
 use crate::kit::s3::{Fault, Seen, Store};
 use crate::kit::{Cluster, Etcd, Node, TOKEN, eventually};
-use crate::recovery::new_machine::{bare_machine, restore_from, restore_from_url};
+use crate::recovery::new_machine::{bare_machine, restore_from};
 
-fn machine(store: &Store) -> Node {
+pub(super) fn machine(store: &Store) -> Node {
     let node = uploading(Node::new(&Etcd::usual()), store).arg(&format!("--token={TOKEN}"));
     node.env("QUORATE_TEST_BUCKET_CHECK_MS", "2000")
 }
 
 /// Returns a stopped server, and a stopped copy of it.
-fn original_and_copy(store: &Store, config: &str) -> [Node; 2] {
+pub(super) fn original_and_copy(store: &Store, config: &str) -> [Node; 2] {
     let [mut original, copy] = [(); 2].map(|()| machine(store).config(config));
     original.start_settled();
     put(&original, "key", "shared");
@@ -26,29 +26,30 @@ fn original_and_copy(store: &Store, config: &str) -> [Node; 2] {
     [original, copy]
 }
 
-fn resume(node: &mut Node) {
+pub(super) fn resume(node: &mut Node) {
     node.start_ready();
     wait_restorable(node);
 }
 
-fn write(node: &Node, count: usize, value: &str) -> i64 {
+pub(super) fn write(node: &Node, count: usize, value: &str) -> i64 {
     (0..count).map(|_| put(node, "key", value)).max().unwrap()
 }
 
-fn timeline(node: &Node) -> String {
+pub(super) fn timeline(node: &Node) -> String {
     node.status_json()["archive"]["timeline"].as_str().unwrap().to_owned()
 }
 
-fn in_bucket(node: &Node, moment: &str) -> String {
+pub(super) fn in_bucket(node: &Node, moment: &str) -> String {
     node.quorate(&["etcd-snapshot", "get", moment, "key", "--s3"]).succeeds().trim_end().to_owned()
 }
 
-pub fn warns_of_move(node: &Node) -> bool {
-    let warnings = node.status_json()["warnings"].as_array().cloned().unwrap_or_default();
-    warnings.iter().any(|warning| warning["code"] == ErrorCode::SnapshotAmbiguous.name())
+/// Waits until the metrics say whether a restore on a new machine would ask or refuse.
+pub fn wait_restore_blocked(node: &Node, is_blocked: bool) {
+    let line = format!("quorate_restore_blocked {}", u8::from(is_blocked));
+    eventually(&line, || node.http_get("/metrics")?.1.contains(&line).then_some(()));
 }
 
-fn assert_restore_asks(store: &Store, choices: &[&str]) {
+pub(super) fn assert_restore_asks(store: &Store, choices: &[&str]) {
     restore_from(store, &bare_machine(), TOKEN, &[]).fails(ErrorCode::SnapshotAmbiguous, choices);
     let listed = machine(store).quorate_with(&[("QUORATE_TOKEN", TOKEN)], &["backups"]);
     assert!(listed.code == Some(0) && listed.err.contains("ambiguous"), "{listed:#?}");
@@ -77,6 +78,7 @@ fn clone_and_original_keep_separate_histories() {
     }
     assert!(!original.has_code(ErrorCode::EtcdWentBack));
     assert_restore_asks(&store, &[&timeline(&original), &timeline(&clone)]);
+    wait_restore_blocked(&original, true);
     clone.stop();
 
     // The original stays on its own timeline, even if etcd's history can no longer be compared.
@@ -86,6 +88,7 @@ fn clone_and_original_keep_separate_histories() {
     resume(&mut original);
     assert_eq!(timeline(&original), own);
     original.abandon_conflicts(ErrorCode::SnapshotAmbiguous);
+    wait_restore_blocked(&original, false);
     let earlier = original.quorate(&["etcd-snapshot", "get", &format!("@{written}"), "key"]);
     assert_ne!(earlier.out.trim(), "test");
     clone = clone.config("");
@@ -98,64 +101,6 @@ fn clone_and_original_keep_separate_histories() {
     new.start_ready();
     assert_eq!(new.etcdctl(&["get", "key", "--print-value-only"]).trim(), "real");
     new.stop();
-}
-
-/// Regression test. A restore returned the clone's keys if the original was lost before it had noticed the clone.
-#[test]
-fn restore_asks_about_writes_from_another_machine() {
-    let store = Store::start();
-    let [mut clone, original] = original_and_copy(&store, &uploading_config(&store));
-
-    // An upgrade in place is not a move, although 0.5.0 did not record its machine.
-    let path = clone.server_dir().join("timeline.json");
-    let mut served: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    served.as_object_mut().unwrap().retain(|field, _| !field.starts_with("machine"));
-    fs::write(&path, served.to_string()).unwrap();
-    resume(&mut clone);
-    write(&clone, 1, "shared");
-    wait_uploaded(&clone);
-    clone.stop();
-    restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds();
-
-    // The copy has the path and the ports of the server that it was taken from.
-    copy_dir(&clone.data_dir, &original.data_dir);
-    copy_dir(&original.data_dir, &clone.data_dir);
-    resume(&mut clone);
-    let (first, own) = (write(&clone, 1, "test"), timeline(&clone));
-    wait_uploaded(&clone);
-    clone.status().succeeds();
-    assert_eq!(in_bucket(&clone, "@latest"), "test");
-    clone.stop();
-    assert_restore_asks(&store, &[&format!("@{first}:{own}")]);
-    original.quorate(&["restore", "--to=latest", "--yes"]).fails(ErrorCode::SnapshotAmbiguous, &[]);
-    let members = format!("--members-out={}", original.dir.path().join("members").display());
-    restore_from(&store, &bare_machine(), TOKEN, &[&members]).fails(ErrorCode::SnapshotAmbiguous, &[]);
-    assert_eq!(in_bucket(&original, &format!("@{}:{own}", first - 1)), "shared");
-
-    // Only the moved server can confirm the move.
-    machine(&store).quorate(&["backups", "confirm", "--yes"]).fails(ErrorCode::RequestRefused, &[]);
-    original.quorate(&["backups", "confirm", "--yes"]).fails(ErrorCode::RequestRefused, &[]);
-    assert_restore_asks(&store, &[]);
-    resume(&mut clone);
-    eventually("the warning", || warns_of_move(&clone).then_some(()));
-    for (command, ran) in ["doctor", "backups"].map(|command| (command, clone.quorate(&[command]))) {
-        assert!((ran.out + &ran.err).contains("confirm"), "{command}");
-    }
-    clone.quorate(&["backup"]).succeeds();
-    restore_from_url(&store, &bare_machine(), "s3://backups/prod/on-demand", TOKEN, &["--dry-run"])
-        .fails(ErrorCode::SnapshotAmbiguous, &[]);
-    clone.quorate(&["backup", "--name=chosen"]).succeeds();
-    assert_eq!(in_bucket(&machine(&store), "chosen"), "test");
-    let kept_by_pruning = |node: &Node| {
-        node.quorate(&["etcd-snapshot", "prune", "--keep-last=1"]).succeeds();
-        store.objects("prod").iter().filter(|name| name.starts_with("on-demand")).count()
-    };
-    assert_eq!(kept_by_pruning(&clone), 2);
-    clone.quorate(&["backups", "confirm", "--yes"]).succeeds();
-    assert_eq!(kept_by_pruning(&clone), 1);
-    eventually("the confirmation", || (!warns_of_move(&clone)).then_some(()));
-    clone.stop();
-    restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds();
 }
 
 /// Version 0.5.0 let a clone write to its original's timeline.

@@ -142,8 +142,9 @@ fn lost_write_is_kept_and_copied_back_after_an_asynchronous_failover() {
     ahead.run_server_with(&["--undo-reset"]).fails(ErrorCode::NewerDataElsewhere, &["copy-back", "--force"]);
     ahead.run_server_with(&["--undo-reset", "--force"]).succeeds();
     ahead.start_ready();
+    assert!(ahead.wait_warning(ErrorCode::WritesNotInCluster).contains("etcd-old-"));
+    behind.hint(ErrorCode::WritesNotInCluster, "etcd-old-");
     for node in [&*ahead, &*behind] {
-        node.hint(ErrorCode::WritesNotInCluster, "etcd-old-");
         assert_eq!(count_keys(node, "later/"), 0);
         assert_watcher_relists(node, seen);
     }

@@ -90,7 +90,7 @@ fn assert_undo_reports_what_it_discards(node: &Node, writer: &Node) {
         writer.access().put(key).unwrap();
     }
     restore(&["--undo"]);
-    node.hint(ErrorCode::WritesNotInCluster, "etcd-old-");
+    assert!(node.wait_warning(ErrorCode::WritesNotInCluster).contains("etcd-old-"));
     assert_eq!(missing_writes(node), [2]);
 
     restore(&["--name", &saved]);

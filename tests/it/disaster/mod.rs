@@ -196,6 +196,10 @@ mod soak {
             change-value uploader, backup-damaged, replaced restart, recover, \
             change-value leader, backup-damaged, replaced compaction, wipe 123, recover";
         clone_writes_to_the_bucket: "sqlite | image 1, clone-image, wipe 1, recover";
+        moves_of_a_cluster_ask_nothing: "new-hardware 123, copy-into-place 123, copy-into-place 1, \
+            copy-into-place 2, copy-into-place 3, new-hardware 12, protected, wipe 123, recover, unasked";
+        moves_of_a_server_ask_nothing:
+            "sqlite | new-hardware 1, abandon-move, copy-into-place 1, abandon-move, protected, wipe 1, recover, unasked";
         sqlite_returns_from_an_image: "sqlite | image 1, boot-image 1, protected, wipe 1, recover";
         backup_job_has_another_token: "encrypt | backup, other-token, backup, wipe 123, recover";
         sqlite_is_lost: "sqlite | backup, wipe 1, recover, backup, damage 1, recover";

@@ -1,6 +1,7 @@
 //! Backups of an etcd that quorate does not run, as docs/backup/existing-etcd.md describes them.
 
 mod access;
+mod images;
 mod one_shot;
 mod restore;
 mod watcher;

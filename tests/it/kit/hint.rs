@@ -35,6 +35,16 @@ impl Node {
         })
     }
 
+    /// Waits until the status has a warning with `code`, and returns its next step.
+    #[track_caller]
+    pub fn wait_warning(&self, code: ErrorCode) -> String {
+        eventually(&format!("the warning {code}"), || {
+            let status = self.status_json();
+            let warning = status["warnings"].as_array()?.iter().find(|warning| warning["code"] == code.name())?;
+            warning["next"].as_str().map(str::to_owned)
+        })
+    }
+
     /// Waits until the status no longer reports the problem `code`.
     #[track_caller]
     pub fn wait_resolved(&self, code: ErrorCode) {

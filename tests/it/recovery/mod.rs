@@ -13,6 +13,7 @@ mod restore;
 mod revert;
 mod survivors;
 pub mod undelete;
+mod undo;
 
 use serde_json::Value;
 
@@ -54,7 +55,7 @@ fn cluster_record(node: &Node) -> Value {
 }
 
 /// Returns the value of a key, or an empty string if it does not exist.
-fn value(node: &Node, key: &str) -> String {
+pub fn value(node: &Node, key: &str) -> String {
     let found = eventually("a read", || node.access().ask(async |client| client.get(key, None).await.ok()));
     found.kvs().first().map(|pair| pair.value_str().unwrap().to_owned()).unwrap_or_default()
 }

@@ -3,12 +3,10 @@
 
 use std::path::PathBuf;
 
-use quorate_base::error::ErrorCode;
-
 use super::backups::KEEP_ARCHIVE;
 use super::{get, pack, unpack};
 use crate::archive::bucket::wait_uploaded;
-use crate::archive::copies::warns_of_move;
+use crate::archive::moves::warns_of_move;
 use crate::archive::{archiving, put, start_archiving};
 use crate::kit::s3::Store;
 use crate::kit::{Cluster, Etcd, Node, TOKEN, etcds_on, eventually};
@@ -79,7 +77,7 @@ fn killed_server_keeps_its_history_and_continues_its_uploads() {
     // The unpacked directory is a copy, although 0.5.0 did not record its machine.
     eventually("the warning", || warns_of_move(&node).then_some(()));
     node.stop();
-    restore_from(&store, &bare_machine(), TOKEN, &[]).fails(ErrorCode::SnapshotAmbiguous, &["clone"]);
+    assert!(restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds().contains("another machine"));
 }
 
 #[test]

@@ -781,8 +781,10 @@ codes! {
         "Free up space on that disk, or move `etcd-snapshot-dir` to a larger disk.";
     ArchiveNotPruned "archive-not-pruned" Failed
         "Old snapshots or changes could not be deleted on disk or in S3, so the backups grow and keep deleted keys. \
-         It is also reported if the changes in S3 exceed twice `etcd-archive-max-size`.",
-        "Fix the cause that the message reports. The server keeps retrying.";
+         It is also reported if the changes in S3 exceed twice `etcd-archive-max-size`. As a warning, it means that a \
+         move to other machines has paused pruning for seven days.",
+        "Fix the cause that the message reports. The server keeps retrying. After a move, wait, or run \
+         `quorate backups confirm`.";
     BackupsAtRisk "backups-at-risk" Failed
         "For three minutes, the bucket has lacked much more data than the settings allow, or could not be checked.",
         "Run `quorate etcd-snapshot s3-check`, fix what it reports, and then run `quorate backup`.";

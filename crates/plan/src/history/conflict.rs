@@ -41,20 +41,6 @@ impl TimelineGraph {
         self.rivals(own).into_iter().filter_map(conflict).collect()
     }
 
-    /// Returns a history that has run beside `own`, because one of them was reset or restored from the other, which has
-    /// then voided that claim. A restore on a new machine has to choose between them.
-    #[must_use]
-    pub fn recovered_copy(&self, own: &History) -> Option<History> {
-        let joins = |one: &History, other: &History| {
-            let is_only_in = |timeline| one.contains(timeline) && !other.contains(timeline);
-            self.links.iter().any(|link| link.is_outlived && is_only_in(&link.newer) && other.contains(&link.older))
-        };
-        let conflicts = self.conflicts(own);
-        self.rivals(own).into_iter().find(|other| {
-            (joins(own, other) || joins(other, own)) && conflicts.iter().all(|conflict| conflict.other != *other)
-        })
-    }
-
     fn began_with(&self, timeline: &Timeline, reason: RecordReason) -> bool {
         self.summary(timeline).origin.as_ref().is_some_and(|origin| origin.reason == reason)
     }
@@ -103,7 +89,7 @@ impl TimelineGraph {
     /// timeline's later writes, and `point` is among them.
     #[must_use]
     pub fn shared_before_abandoned(&self, facts: &BackupFacts, history: &History, point: &ArchivePoint) -> Option<i64> {
-        let shared = self.last_shared(facts, history, point)?;
+        let shared = self.last_shared(facts, history, &point.timeline)?;
         (history.abandoned.contains(&point.timeline) && shared < point.revision).then_some(shared)
     }
 
@@ -118,7 +104,7 @@ impl TimelineGraph {
             || (!own.contains(timeline) && self.conflicts(own).iter().any(|one| one.other.contains(timeline)));
         let is_forked = is_left
             && self.timelines().any(is_fork)
-            && self.last_shared(facts, &self.with_shared_past(own.clone()), point) < Some(point.revision);
+            && self.last_shared(facts, &self.with_shared_past(own.clone()), timeline) < Some(point.revision);
         is_forked || self.is_beside(own, point)
     }
 
@@ -153,14 +139,19 @@ impl TimelineGraph {
             && !self.conflicts(own).iter().any(has_lost)
     }
 
-    /// Returns the revision at which `history` has diverged from the timeline of `point`.
-    fn last_shared(&self, facts: &BackupFacts, history: &History, point: &ArchivePoint) -> Option<i64> {
-        let shared_with = |timeline: &Timeline| {
-            let left = self.summary(timeline).diverged_from().filter(|left| left.timeline == point.timeline)?;
-            // After a rollback, the record names the end of the lost writes, and the first base shows their start.
-            facts.index.bases_of(timeline).map(|base| base.revision).chain([left.revision]).min()
-        };
-        history.past.iter().filter_map(shared_with).max()
+    /// Returns the revision at which `history` has diverged from `left`.
+    fn last_shared(&self, facts: &BackupFacts, history: &History, left: &Timeline) -> Option<i64> {
+        let forks = history.past.iter().filter_map(|timeline| self.fork_point(facts, timeline));
+        forks.filter(|fork| fork.timeline == *left).map(|fork| fork.revision).max()
+    }
+
+    /// Returns the last point that `timeline` may share with the timeline from which it has diverged.
+    #[must_use]
+    pub fn fork_point(&self, facts: &BackupFacts, timeline: &Timeline) -> Option<ArchivePoint> {
+        let left = self.summary(timeline).diverged_from()?;
+        // After a rollback, the record names the end of the lost writes, and the first base shows their start.
+        let revision = facts.index.bases_of(timeline).map(|base| base.revision).fold(left.revision, i64::min);
+        Some(ArchivePoint { timeline: left.timeline.clone(), revision })
     }
 
     /// Returns a timeline of the same cluster that follows `left` and every timeline in the stores.
@@ -219,22 +210,6 @@ mod tests {
             let graph = folder.graph();
             let causes: Vec<_> = graph.conflicts(&graph.history(&timeline(own))).iter().map(|one| one.cause).collect();
             assert_eq!(causes, Vec::from_iter(expected), "{what}");
-        }
-    }
-
-    #[test]
-    fn recovered_copy_is_found_from_both_sides_until_it_is_abandoned() {
-        for reason in [Reset, Restored] {
-            let recovered = original().record("b", reason, 50, &[("a", 15)]).snapshot("b", 99, 51);
-            let beside = recovered.clone().outlive("a", 60);
-            let abandoned = beside.clone().record("a", Abandoned, 70, &[("b", 99)]);
-            for (folder, own, expected) in
-                [(&recovered, "b", None), (&beside, "a", Some("b")), (&beside, "b", Some("a")), (&abandoned, "a", None)]
-            {
-                let graph = folder.graph();
-                let found = graph.recovered_copy(&graph.history(&timeline(own))).map(|other| other.head);
-                assert_eq!(found, expected.map(timeline), "{reason:?} {own}");
-            }
         }
     }
 

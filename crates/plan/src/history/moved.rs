@@ -1,11 +1,14 @@
-//! Finds the points at which a cluster has continued on other machines. A move and a clone leave the same files, so the
-//! operator has to say whether the later writes are real. A minority cannot write alone, so its move does not count.
+//! Finds the points at which a cluster has continued on other machines. A move and a clone leave the same files, so a
+//! move only describes a history, and delays pruning. It never decides which data is restored. A minority cannot write
+//! alone, so its move does not count.
 
 use std::collections::BTreeSet;
 
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
+use crate::history::facts::SnapshotFacts;
 use crate::history::graph::TimelineGraph;
+use crate::history::prune::CLAIM_WAIT_MS;
 use crate::history::record::{KnownRecord, MachineStart, RecordReason, TimelineRecord, Trust};
 
 /// Servers that form a quorum together record their starts within this time.
@@ -40,6 +43,29 @@ pub fn moves_on<'a>(records: &'a [KnownRecord], timeline: &Timeline) -> Vec<Clus
 impl ClusterMove<'_> {
     fn is_confirmed_by(&self, record: &TimelineRecord) -> bool {
         record.time_ms >= self.start.time_ms && record.confirms.contains(self.point)
+    }
+
+    /// Checks whether `other` is another server's part of the same move.
+    #[must_use]
+    pub const fn is_together_with(&self, other: &Self) -> bool {
+        self.start.time_ms.abs_diff(other.start.time_ms) <= MAX_START_SPREAD_MS
+    }
+
+    /// Checks whether the servers in `moves` that have made this move may have backed up a write since.
+    #[must_use]
+    pub fn has_written(&self, moves: &[Self]) -> bool {
+        moves.iter().any(|other| self.is_together_with(other) && other.start.has_written != Some(false))
+    }
+
+    /// Checks whether `snapshot` proves that the machine from before this move is still running, and has writes that
+    /// the moved server `node` lacks. That only follows while the moved server has backed up no write itself.
+    #[must_use]
+    pub fn is_outlived_by(&self, snapshot: &SnapshotFacts, node: &str) -> bool {
+        self.start.has_written == Some(false)
+            && snapshot.node == node
+            && snapshot.cluster_id == self.point.timeline.cluster_id
+            && snapshot.revision > self.point.revision
+            && snapshot.created_ms / 1000 >= self.start.time_ms / 1000
     }
 
     /// Checks whether a copy of a server has made this move. That server has had the `member_ids`, and has been on its
@@ -85,6 +111,23 @@ pub fn first_of_each_start<'a>(moves: &[ClusterMove<'a>]) -> Vec<ClusterMove<'a>
     groups.filter_map(|group| group.iter().min_by_key(|one| one.point.revision).copied()).collect()
 }
 
+/// Returns when pruning resumes after the unconfirmed `moves`, in Unix milliseconds, or `None` if it is not paused. The
+/// pause gives an original that was only switched off the time to come back.
+#[must_use]
+pub fn pruning_resumes_ms(moves: &[ClusterMove<'_>], now_ms: u64) -> Option<u64> {
+    let last_ms = moves.iter().map(|one| one.start.time_ms).max()?;
+    Some(last_ms.saturating_add(CLAIM_WAIT_MS)).filter(|end_ms| *end_ms > now_ms)
+}
+
+/// Returns the point at which a copy of this server has started, if that copy's cluster has since backed up a write.
+/// `is_own_copy` accepts the moves that a copy of this server has made.
+pub fn first_written_copy<'a>(
+    moves: &[ClusterMove<'a>],
+    is_own_copy: impl Fn(&ClusterMove<'_>) -> bool,
+) -> Option<&'a ArchivePoint> {
+    moves.iter().find(|one| is_own_copy(one) && one.has_written(moves)).map(|one| one.point)
+}
+
 /// Returns the record with which an operator confirms the `moves` that have led to `timeline`.
 #[must_use]
 pub fn confirming_record(timeline: &Timeline, moves: &[ClusterMove<'_>], node: &str) -> Option<TimelineRecord> {
@@ -126,7 +169,8 @@ mod tests {
 
     /// Returns the record of a server that has moved on the timeline `a`.
     fn moved(member_id: &str, time_ms: u64, revision: i64, quorum: usize) -> KnownRecord {
-        let start = MachineStart { time_ms, moved_at: Some(point("a", revision)), quorum, member_id: member_id.into() };
+        let moved_at = Some(point("a", revision));
+        let start = MachineStart { time_ms, moved_at, quorum, member_id: member_id.into(), has_written: Some(false) };
         let record = TimelineRecord::new(timeline("a"), RecordReason::Configured, "node", time_ms);
         known(TimelineRecord { machine: Some(start), ..record })
     }
@@ -180,6 +224,42 @@ mod tests {
         let starts = [moved("a", 0, 5, 2), moved("b", 20_000, 9, 2), moved("a", 900_000, 20, 1)];
         let first = first_of_each_start(&moves_on(&starts, &timeline("a")));
         assert_eq!(first.iter().map(|one| one.point.revision).collect::<Vec<_>>(), [5, 20]);
+    }
+
+    #[test]
+    fn pruning_resumes_a_week_after_the_last_move() {
+        let starts = [moved("a", 1000, 5, 1), moved("a", 900_000, 20, 1)];
+        let moves = moves_on(&starts, &timeline("a"));
+        let end_ms = 900_000 + CLAIM_WAIT_MS;
+
+        for (now_ms, expected) in [(0, Some(end_ms)), (end_ms - 1, Some(end_ms)), (end_ms, None)] {
+            assert_eq!(pruning_resumes_ms(&moves, now_ms), expected, "{now_ms}");
+        }
+        assert_eq!(pruning_resumes_ms(&[], 0), None);
+    }
+
+    #[test]
+    fn copy_only_counts_once_its_cluster_has_backed_up_a_write() {
+        let written = |mut known: KnownRecord| {
+            known.record.machine.as_mut().unwrap().has_written = Some(true);
+            known
+        };
+        let unknown = |mut known: KnownRecord| {
+            known.record.machine.as_mut().unwrap().has_written = None;
+            known
+        };
+        for (what, starts, expected) in [
+            ("a copy that runs 0.6.0", vec![unknown(moved("a", 0, 5, 1))], Some(5)),
+            ("an abandoned move", vec![moved("a", 0, 5, 1)], None),
+            ("a clone", vec![moved("a", 0, 5, 1), written(moved("a", 0, 5, 1))], Some(5)),
+            ("another member has uploaded", vec![moved("a", 0, 5, 2), written(moved("b", 900, 6, 2))], Some(5)),
+            ("a later move of another server", vec![moved("a", 0, 5, 1), written(moved("b", 900_000, 9, 1))], None),
+            ("a clone after an abandoned move", vec![moved("a", 0, 5, 1), written(moved("a", 900_000, 9, 1))], Some(9)),
+        ] {
+            let moves = moves_on(&starts, &timeline("a"));
+            let found = first_written_copy(&moves, |one| one.start.member_id == "a");
+            assert_eq!(found.map(|point| point.revision), expected, "{what}");
+        }
     }
 
     #[test]

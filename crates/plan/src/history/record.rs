@@ -96,6 +96,9 @@ pub struct MachineStart {
     pub quorum: usize,
     /// The server's etcd member ID. A clone has the same ID, even if it has another name.
     pub member_id: String,
+    /// Whether the server has begun to upload a backup of a revision after `moved_at`. Version 0.6.0 did not record it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_written: Option<bool>,
 }
 
 /// The part of a server's configuration that a restore on a new machine needs.

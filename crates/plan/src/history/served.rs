@@ -9,7 +9,7 @@ use quorate_base::host::MachineIdentity;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::clock::CLOCK_TOLERANCE_MS;
-use crate::archive::name::Timeline;
+use crate::archive::name::{SegmentName, Timeline};
 use crate::archive::resolve::ArchivePoint;
 use crate::history::facts::{BackupFacts, SnapshotFacts};
 use crate::history::graph::{LinkKind, TimelineGraph};
@@ -97,6 +97,14 @@ impl UncheckedStart {
         snapshot.timeline.as_ref() == Some(&self.point.timeline)
             && snapshot.revision > self.point.revision
             && snapshot.created_ms.saturating_add(CLOCK_TOLERANCE_MS) < self.time_ms
+    }
+
+    /// Checks whether `segment` is from before this start, but has writes that the server then lacked.
+    #[must_use]
+    pub fn lacks_segment(&self, segment: &SegmentName) -> bool {
+        segment.timeline == self.point.timeline
+            && segment.last > self.point.revision
+            && segment.last_ms.saturating_add(CLOCK_TOLERANCE_MS) < self.time_ms
     }
 }
 

@@ -119,6 +119,23 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
     found.is_protected = catalog.is_enforced;
 }
 
+/// Returns the error with which a restore on a new machine would stop, unless there is nothing to restore at all. The
+/// catalog must list only the bucket.
+pub async fn obstacle_on_new_machine(catalog: &mut Catalog) -> Result<Option<ErrorReport>, AppError> {
+    catalog.view_from_new_machine();
+    let mut found = RecoveryAssessment::default();
+    describe_newest(catalog, &mut found);
+    if found.newest.is_none() && catalog.choice.candidates().len() < 2 {
+        return Ok(None);
+    }
+
+    match catalog.refuse_contested_newest().await {
+        Ok(()) => Ok(found.backups_failure.or(found.shortfall)),
+        Err(failure) if failure.code() == ErrorCode::SnapshotAmbiguous => Ok(Some(failure.to_report())),
+        Err(failure) => Err(failure),
+    }
+}
+
 /// Checks whether the backups are newer than this server's intact data. `prefers_backup` is true if a tie would
 /// replace that data.
 pub(super) async fn compare_with_backups(

@@ -18,7 +18,7 @@ mod peers;
 mod stalled;
 
 pub use assess::{assess, is_restore_unfinished};
-pub use comparison::describe_newest;
+pub use comparison::{describe_newest, obstacle_on_new_machine};
 use futures_util::future::BoxFuture;
 use quorate_api::external::ExternalRefusal;
 use quorate_api::recovery::{RecoverRequest, RequestedRecovery};

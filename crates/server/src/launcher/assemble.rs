@@ -400,6 +400,7 @@ fn start_services(
     tasks.spawn("after-rotation", after_rotation);
     tasks.spawn_finite("after-restore", after_event::after_restore(state.snapshots.clone()));
     tasks.spawn_finite("after-upgrade", after_event::after_upgrade(state.snapshots.clone(), decided()));
+    tasks.spawn("outlook", quorate_services::snapshots::outlook::run(state.snapshots.clone()));
     tasks.spawn("timelines", timelines::run(state.snapshots.clone(), state.view.clone(), decided()));
 
     tasks.spawn_finite("root-user", root_user::run(state.context.clone(), decided()));

@@ -201,6 +201,7 @@ fn start_tasks(
     tasks.spawn("drill", drill::run(state.snapshots.clone()));
     tasks.spawn_finite("archive", archive::run(state.snapshots.clone(), state.view.clone(), async {}));
     tasks.spawn("bucket-watch", bucket_watch::run(state.snapshots.clone(), state.view.clone(), async {}));
+    tasks.spawn("outlook", quorate_services::snapshots::outlook::run(state.snapshots.clone()));
     tasks.spawn(
         "timelines",
         quorate_services::snapshots::timelines::run(state.snapshots.clone(), state.view.clone(), async {}),

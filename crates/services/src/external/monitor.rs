@@ -127,7 +127,9 @@ async fn check_progress(
 
     if let Some(rollback) = &record.rollback {
         let is_released = find(rollback.snapshot.clone()).await.is_some_and(|listed| !listed.is_held());
-        if is_released || now.abs_diff(rollback.at) > NOTICE_TTL_SECONDS {
+        // If the archive has forked, the operator decides between its timelines instead.
+        let has_forked = !state.snapshots.timelines.borrow().conflicts.is_empty();
+        if is_released || has_forked || now.abs_diff(rollback.at) > NOTICE_TTL_SECONDS {
             record.rollback = None;
         }
     }
@@ -151,6 +153,7 @@ async fn check_progress(
         }
         record.rollback =
             Some(Rollback { at: now, revision_before: before.revision, revision_after: confirmed.revision, snapshot });
+        state.snapshots.recheck_outlook();
     }
 
     confirmed

@@ -38,6 +38,8 @@ pub(super) enum SnapshotEvent {
     EmptyBucket,
     FailedDrill,
     Repair,
+    /// An external etcd has gone back, and the bucket has no snapshot of its present data.
+    Rollback,
 }
 
 /// Takes a snapshot after `quorate restore` has set up a new machine. Until then, the bucket has nothing that shows
@@ -124,6 +126,7 @@ async fn attempt_then(
         SnapshotEvent::EmptyBucket => "for the empty bucket",
         SnapshotEvent::FailedDrill => "after the failed drill",
         SnapshotEvent::Repair => "of the repaired member",
+        SnapshotEvent::Rollback => "after etcd went back",
     };
     log_failure!(warn, report, "cannot take a snapshot {purpose}; retrying");
     AttemptOutcome::Failed
@@ -136,7 +139,7 @@ async fn back_up(service: &Arc<SnapshotService>, event: SnapshotEvent) -> Result
         SnapshotEvent::Restore => (NamePrefix::after_restore(), RESTORE_REASON),
         SnapshotEvent::Rotation => (NamePrefix::after_rotation(), ROTATION_REASON),
         SnapshotEvent::Upgrade => (NamePrefix::after_upgrade(), UPGRADE_REASON),
-        SnapshotEvent::EmptyBucket => (NamePrefix::initial_upload(), INITIAL_UPLOAD_REASON),
+        SnapshotEvent::EmptyBucket | SnapshotEvent::Rollback => (NamePrefix::initial_upload(), INITIAL_UPLOAD_REASON),
         SnapshotEvent::FailedDrill => (NamePrefix::after_drill(), DRILL_REASON),
         SnapshotEvent::Repair => (NamePrefix::after_repair(), REPAIR_REASON),
     };
@@ -145,7 +148,7 @@ async fn back_up(service: &Arc<SnapshotService>, event: SnapshotEvent) -> Result
     let is_for_scheduled_drill = event == SnapshotEvent::FailedDrill && config.drill.is_some();
     if config.archive.is_on {
         service.archive.wait_until_recording(RECORDING_TIMEOUT).await;
-    } else if config.schedule.is_none() && !is_for_scheduled_drill {
+    } else if config.schedule.is_none() && !is_for_scheduled_drill && event != SnapshotEvent::Rollback {
         return Ok(true);
     }
 

@@ -28,6 +28,7 @@ pub(super) async fn note_machine(service: &SnapshotService, timeline: &Timeline)
         start.moved_at = Some(ArchivePoint { timeline: timeline.clone(), revision });
         start.quorum = quorum(facts.members);
         start.member_id = facts.member_id;
+        start.has_written = Some(false);
     }
     let data = context.data.clone();
     let host = context.config.advertise_host.clone();
@@ -50,27 +51,40 @@ pub(super) fn configured_record(
     TimelineRecord { settings, machine: Some(machine), ..record }
 }
 
-/// Uploads the record of this server's last move, if any. No backup may be uploaded unless this has succeeded,
-/// because a restore would otherwise take a clone's writes for the original's.
-pub(super) async fn upload_move(service: &SnapshotService, bucket: &Bucket) -> Result<(), AppError> {
-    if *service.is_move_uploaded.lock() {
+/// Uploads the record of this server's last move, if any, before a backup that reaches `revision`. No backup may be
+/// uploaded unless this has succeeded, because the original could otherwise take a clone's writes for its own.
+pub(super) async fn upload_move(service: &SnapshotService, bucket: &Bucket, revision: i64) -> Result<(), AppError> {
+    if *service.move_recorded_until.lock() >= Some(revision) {
         return Ok(());
     }
+
     let data = service.context.data.clone();
     let serving = service.context.facts().ok().map(|facts| facts.cluster_id);
     let known = blocking(move || served::load(&data)).await?;
     let Some(timeline) = known.current.clone().or(serving.as_deref().map(Timeline::first)) else { return Ok(()) };
     // Without a quorum, the server has written nothing since it started, but an earlier run may have queued backups.
-    let start = if serving.as_ref() == Some(&timeline.cluster_id) && known.continues(&timeline) {
+    let mut start = if serving.as_ref() == Some(&timeline.cluster_id) && known.continues(&timeline) {
         note_machine(service, &timeline).await?
     } else {
         known.machine_start
     };
-    if start.moved_at.as_ref().is_some_and(|point| point.timeline == timeline) {
+
+    let mut recorded_until = i64::MAX;
+    if let Some(moved_at) = start.moved_at.clone().filter(|point| point.timeline == timeline) {
+        if start.has_written == Some(false) && revision > moved_at.revision {
+            let data = service.context.data.clone();
+            let note = move || served::update(&data, |served| served.machine_start.has_written = Some(true));
+            start = blocking(note).await??.machine_start;
+        }
+        if start.has_written == Some(false) {
+            recorded_until = moved_at.revision;
+        }
+
         let record = configured_record(service, &timeline, start.clone(), start.time_ms);
         let file = blocking(move || RecordFile::sign(&record)).await??;
         file.upload(&S3Store::new(bucket.clone(), &service.context.data)).await?;
     }
-    *service.is_move_uploaded.lock() = serving.is_some();
+
+    *service.move_recorded_until.lock() = serving.map(|_| recorded_until);
     Ok(())
 }

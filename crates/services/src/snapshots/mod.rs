@@ -15,6 +15,7 @@ pub mod key_files;
 pub mod key_lists;
 mod machine;
 pub mod manage;
+pub mod outlook;
 pub mod save;
 pub mod schedule;
 pub mod service;

@@ -19,11 +19,13 @@ use quorate_etcd::client::MemberHealth;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::cluster_record::MemberIdentity;
 use quorate_plan::etcd_advisories::SecurityWarning;
+use quorate_plan::external::problems::Rollback;
 use quorate_plan::health::FailedDrill;
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_plan::stagger::VoterRanking;
 use quorate_recovery::drill::record::{DrillOutcome, DrillRecord};
+use quorate_snapshot::archive::store::BucketArchive;
 use quorate_snapshot::list::ListedSnapshot;
 use quorate_snapshot::list::SnapshotStatus;
 use quorate_snapshot::list_protection::appears_encrypted;
@@ -72,10 +74,19 @@ pub struct TimelineState {
     pub rivals: Vec<Timeline>,
     /// Describes each of them on which the operator has to decide.
     pub conflicts: Vec<ErrorReport>,
-    /// Set until the operator confirms that the cluster has moved to other machines.
+    /// Set while a move to other machines pauses the pruning of the bucket.
     pub move_warning: Option<SecurityWarning>,
     /// True once two timelines of this cluster ID have diverged.
     pub has_forked: bool,
+}
+
+/// What a restore on a new machine would find in the bucket.
+#[derive(Clone, Debug, Default)]
+pub struct RecoveryOutlook {
+    /// Set if that restore would ask or refuse.
+    pub warning: Option<SecurityWarning>,
+    /// Set if the bucket has writes that an external etcd has lost.
+    pub rollback: Option<Rollback>,
 }
 
 const MAX_ARCHIVE_SEARCHES: usize = 2;
@@ -112,8 +123,11 @@ pub struct SnapshotService {
     pub(crate) served: watch::Sender<Option<Timeline>>,
     /// The timeline of the last survey, and whether the bucket has its record.
     pub(crate) record_upload: Mutex<Option<(Timeline, RecordUpload)>>,
-    /// True once the bucket has the record of this server's last move, or there was no move.
-    pub(crate) is_move_uploaded: Mutex<bool>,
+    /// Backups up to this revision need no further record of this server's move.
+    pub(crate) move_recorded_until: Mutex<Option<i64>>,
+    pub outlook: Mutex<RecoveryOutlook>,
+    /// The bucket and the timeline of the last survey. Each update has the outlook checked again.
+    pub(crate) surveyed: watch::Sender<Option<(BucketArchive, Timeline)>>,
     /// Why the key file for the current token could not be written, if the last attempt failed.
     pub(crate) key_file_failure: Mutex<Option<ErrorReport>>,
     /// Why the snapshot after a rotation could not be saved, if the last attempt failed.
@@ -147,7 +161,9 @@ impl SnapshotService {
             timelines: watch::Sender::default(),
             served: watch::Sender::default(),
             record_upload: Mutex::default(),
-            is_move_uploaded: Mutex::default(),
+            move_recorded_until: Mutex::default(),
+            outlook: Mutex::default(),
+            surveyed: watch::Sender::new(None),
             key_file_failure: Mutex::default(),
             rotation_snapshot_failure: Mutex::default(),
         }
@@ -163,6 +179,22 @@ impl SnapshotService {
     #[must_use]
     pub fn watch_settings(&self) -> LiveSettings<SnapshotConfig> {
         self.settings.clone()
+    }
+
+    /// Returns the warnings about the histories in the bucket, apart from those that a problem already covers.
+    #[must_use]
+    pub fn backup_warnings(&self) -> Vec<SecurityWarning> {
+        let TimelineState { move_warning, conflicts, .. } = self.timelines.borrow().clone();
+        let RecoveryOutlook { warning, rollback } = self.outlook.lock().clone();
+        if !conflicts.is_empty() || rollback.is_some() {
+            return Vec::new();
+        }
+        warning.into_iter().chain(move_warning).collect()
+    }
+
+    /// Has the outlook checked again at once, because the bucket may show a loss.
+    pub(crate) fn recheck_outlook(&self) {
+        self.surveyed.send_modify(|_| {});
     }
 
     /// Returns a copy of the snapshot history.

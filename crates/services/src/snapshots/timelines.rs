@@ -126,7 +126,7 @@ struct TimelineKeeper {
     logged: ReportDeduplicator,
 }
 
-fn poll_interval() -> Duration {
+pub(super) fn poll_interval() -> Duration {
     faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", POLL_INTERVAL)
 }
 
@@ -145,7 +145,8 @@ fn polls(service: &SnapshotService, view: &ViewService) -> bool {
                 || status.snapshots.other_timelines.len() > service.timelines.borrow().rivals.len()
         })
     });
-    is_reported || is_leader(service) || has_conflict(service) || service.timelines.borrow().move_warning.is_some()
+    let has_warning = service.timelines.borrow().move_warning.is_some() || service.outlook.lock().warning.is_some();
+    is_reported || is_leader(service) || has_conflict(service) || has_warning
 }
 
 /// Keeps the records up to date until the server stops. `decided` completes once this server's data is no longer a
@@ -196,8 +197,7 @@ async fn write_record(service: &SnapshotService, record: TimelineRecord) -> Resu
 }
 
 /// Records that `timeline` lacks the writes after `shared`, if a quorum shares this member's revision. This must
-/// precede its first file, which would otherwise seem to replace those writes. The rollback of an external etcd is
-/// tracked with holds instead.
+/// precede its first file, which would otherwise seem to replace those writes.
 pub(crate) async fn record_fork(
     service: &SnapshotService,
     timeline: &Timeline,
@@ -206,13 +206,13 @@ pub(crate) async fn record_fork(
 ) -> Result<(), AppError> {
     guard::require_confirmed(&service.context).await?;
 
+    // Several servers may back up an external etcd, so other writes never mean that there is a copy.
+    let cause = if service.context.external.is_some() { DivergenceCause::WentBack } else { cause };
     let node = &service.context.config.node_name;
     let revision = shared.revision;
-    if service.context.external.is_none() {
-        let record =
-            TimelineRecord::new(timeline.clone(), RecordReason::Continued, node, clock::unix_millis(clock::now()));
-        write_record(service, record.diverging(shared, cause)).await?;
-    }
+    let record = TimelineRecord::new(timeline.clone(), RecordReason::Continued, node, clock::unix_millis(clock::now()));
+    write_record(service, record.diverging(shared, cause)).await?;
+
     let why = match cause {
         DivergenceCause::WentBack => "etcd has gone back to older data",
         DivergenceCause::Copied => "a copy of this cluster has written to the bucket",
@@ -319,9 +319,11 @@ impl TimelineKeeper {
         let mut catalog = locator.catalog().await?;
         marks::add_stored(&service.context, [&catalog.local_records[..], &catalog.bucket_records].concat()).await?;
 
-        let copied_at = catalog.copied_at(timeline);
+        let mut copied_at = catalog.copied_at(timeline);
         if copied_at.is_some() {
             leave_timeline(service, timeline);
+        } else if chooses_timeline(service) {
+            copied_at = catalog.outlived_at(timeline);
         }
 
         let start = self.unchecked_start.as_ref();
@@ -365,6 +367,7 @@ impl TimelineKeeper {
         // The other servers may not have recorded their part of the move yet.
         let is_moving = machine_start.moved_at.is_some()
             && clock::unix_millis(clock::now()).abs_diff(machine_start.time_ms) <= MAX_START_SPREAD_MS;
+        let is_unwritten = machine_start.has_written == Some(false);
         missing.extend(settings_record(service, &catalog, timeline, machine_start));
 
         if !missing.is_empty() {
@@ -406,9 +409,13 @@ impl TimelineKeeper {
         let is_uploaded = self.bucket.is_some() && !has_open_claims;
         *service.record_upload.lock() = is_uploaded.then(|| (timeline.clone(), RecordUpload::Uploaded));
 
+        service.surveyed.send_replace(catalog.bucket.clone().map(|bucket| (bucket, timeline.clone())));
+
+        // Without the archive, only a survey shows a copy that its original has uploaded a snapshot.
+        let may_be_outlived = is_unwritten && chooses_timeline(service) && catalog.is_pruning_paused();
         Ok(if is_moving {
             poll_interval().min(MOVE_INTERVAL)
-        } else if is_complete && !has_open_claims {
+        } else if is_complete && !has_open_claims && !may_be_outlived {
             faults::tunable("QUORATE_TEST_ARCHIVE_PRUNE_MS", SURVEY_INTERVAL)
         } else {
             poll_interval()
@@ -435,11 +442,16 @@ async fn timeline_without_archive(
     copied_at: Option<ArchivePoint>,
     start: Option<&UncheckedStart>,
 ) -> Result<Option<Timeline>, AppError> {
+    let graph = &catalog.graph;
+    if service.context.external.is_some() && !service.settings().archive.is_on {
+        // Another server that backs up the same etcd may have an archive, and may have seen it go back.
+        let last = graph.timelines().rfind(|one| one.cluster_id == timeline.cluster_id);
+        return Ok(last.filter(|last| *last > timeline).cloned());
+    }
     if !chooses_timeline(service) {
         return Ok(None);
     }
 
-    let graph = &catalog.graph;
     // Clients may have written past the lost revisions before the bucket could be listed.
     let outdated = start.filter(|start| {
         let placed =
@@ -518,11 +530,10 @@ fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
         );
     }
 
-    let conflicts = match (&service.context.external, &catalog.bucket_failure) {
-        (Some(_), _) => Vec::new(),
+    let conflicts = match &catalog.bucket_failure {
         // The bucket has the other history, and may have the operator's decision.
-        (None, Some(_)) => service.timelines.borrow().conflicts.clone(),
-        (None, None) => catalog.conflicts(&own, &service.context.config.invocation),
+        Some(_) => service.timelines.borrow().conflicts.clone(),
+        None => catalog.conflicts(&own, &service.context.config.invocation),
     };
 
     let is_fork =
@@ -548,7 +559,7 @@ fn publish(service: &SnapshotService, catalog: &Catalog) -> bool {
     let is_beginning = |one: &Timeline| {
         let summary = catalog.graph.summary(one);
         let age = Duration::from_millis(clock::unix_millis(clock::now()).abs_diff(summary.last_ms));
-        summary.diverged_from().is_some() && !summary.has_snapshots && age < FIRST_BASE_TIMEOUT
+        (summary.diverged_from().is_some() || !own.contains(one)) && !summary.has_snapshots && age < FIRST_BASE_TIMEOUT
     };
     (own.past.len() == 1 || catalog.graph.summary(&own.head).has_snapshots)
         && !catalog.graph.timelines().any(is_beginning)

@@ -1,7 +1,7 @@
 //! Reads a base directly, without a replay. Like any snapshot of etcd, a base has every change since the last
 //! compaction, so it can stand in for segments that are missing before it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
 use quorate_base::error::AppError;
@@ -12,7 +12,7 @@ use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 
 use crate::archive::reader::ArchiveReader;
 use crate::archive::restore::{ReplayOptions, ReplayProgress};
-use crate::archive::segment::{RevisionDigest, RevisionHasher, append_record};
+use crate::archive::segment::{ArchivedRevision, RevisionDigest, RevisionHasher, append_record};
 use crate::browse::{self, BrowseError};
 use crate::file::SnapshotFile;
 use crate::verify::VerifyError;
@@ -72,6 +72,33 @@ impl OpenBase {
             hasher.add(key, value);
         }
         (!last.0.is_empty()).then(|| hasher.finish())
+    }
+
+    /// Checks whether the base had exactly the result of `archived` at that revision. A compaction to that revision
+    /// keeps its writes, but may remove its deletions.
+    pub(super) fn has_result_of(&self, archived: &ArchivedRevision<'_>) -> Result<bool, AppError> {
+        let revision = archived.revision;
+        if !(self.oldest..=self.base.revision).contains(&revision) {
+            return Ok(false);
+        }
+
+        let mut expected = BTreeMap::new();
+        for change in archived.changes() {
+            let result = change.record.is_put().then(|| (revision, change.value.to_vec()));
+            expected.insert(change.record.key.to_vec(), result);
+        }
+
+        let mut found: BTreeMap<_, _> = expected.keys().map(|key| (key.clone(), None)).collect();
+        let collect = |change: &KeyChange<'_>| {
+            let written_in = change.record.revision.main;
+            if written_in == revision || found.contains_key(change.record.key) {
+                let result = change.record.is_put().then(|| (written_in, change.value.to_vec()));
+                found.insert(change.record.key.to_vec(), result);
+            }
+        };
+        browse::for_each_change(&self.file, Some(revision), collect).map_err(read_error(&self.file))?;
+
+        Ok(found == expected)
     }
 
     /// Returns the newest changes in `range` that `is_wanted` accepts.

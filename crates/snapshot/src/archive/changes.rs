@@ -13,6 +13,7 @@ use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_plan::archive::index::StoredSegment;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::history::graph::History;
 
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
 use crate::archive::segment::{ArchivedRevision, RevisionTime, SegmentFault};
@@ -114,8 +115,10 @@ pub struct ChangedKeys {
 pub struct RevisionChanges {
     pub point: ArchivePoint,
     pub time: RevisionTime,
-    /// True if a restore has discarded the revision.
+    /// True if the cluster's data lacks the revision, because of a restore or a fork.
     pub is_discarded: bool,
+    /// True if a clone has written the revision, or if it was lost in a rollback.
+    pub is_diverged: bool,
     pub changes: BTreeMap<ChangeKind, ChangedKeys>,
 }
 
@@ -146,8 +149,10 @@ struct Search<'a> {
     timeline: &'a Timeline,
     /// The matching revisions, newest first. It holds one more than the limit if there are more.
     found: Vec<RevisionChanges>,
-    /// A restore has discarded the revisions after this one.
+    /// The cluster's data lacks the revisions after this one.
     last_current: i64,
+    /// The revisions after this one are on the other side of a fork.
+    last_own: i64,
     /// The newest revision that has not been searched yet.
     next: i64,
     is_complete: bool,
@@ -194,24 +199,34 @@ impl Search<'_> {
         if !changes.is_empty() {
             let point = ArchivePoint { timeline: self.timeline.clone(), revision: revision.revision };
             let is_discarded = revision.revision > self.last_current;
-            self.found.push(RevisionChanges { point, time: revision.time, is_discarded, changes });
+            let is_diverged = revision.revision > self.last_own;
+            self.found.push(RevisionChanges { point, time: revision.time, is_discarded, is_diverged, changes });
         }
     }
 }
 
 impl ArchiveReader {
+    /// Returns the timelines whose changes `filter` selects, including those from before a fork.
+    pub fn listed_history(&self, filter: &ChangeFilter) -> Result<History, AppError> {
+        let history = self.select(filter.timeline.as_ref(), "the list of changes")?;
+        Ok(if filter.timeline.is_none() { self.catalog.graph.with_shared_past(history) } else { history })
+    }
+
     /// Returns the newest changes that `filter` selects.
     pub async fn changes(&mut self, filter: &ChangeFilter) -> Result<ChangeList, AppError> {
-        let history = self.select(filter.timeline.as_ref(), "the list of changes")?;
+        let history = self.listed_history(filter)?;
         let mut list = ChangeList { is_at_start: true, ..ChangeList::default() };
         let spans = self.catalog.graph.spans(&history);
         for timeline in &history.past {
             let span = spans.iter().find(|span| span.end.timeline == *timeline);
+            let last_kept = span.map_or(0, |span| if span.is_cut { span.end.revision } else { i64::MAX });
+            let last_own = self.catalog.last_own_revision(&history, timeline).unwrap_or(i64::MAX);
             let mut search = Search {
                 filter,
                 timeline,
                 found: Vec::new(),
-                last_current: span.map_or(0, |span| if span.is_cut { span.end.revision } else { i64::MAX }),
+                last_current: last_kept.min(last_own),
+                last_own,
                 next: *filter.revisions.end(),
                 is_complete: false,
             };

@@ -41,6 +41,11 @@ struct MomentQuery<'a> {
     freshness: ArchiveFreshness,
 }
 
+/// Checks whether `moment` is an earlier state of the cluster, which can be on any of its timelines.
+fn is_in_past(moment: &Moment) -> bool {
+    moment.timeline.is_none() && moment.position != ArchivePosition::Latest
+}
+
 impl ArchiveReader {
     /// Resolves `moment` to a revision. `shown` is the moment as the operator has typed it.
     pub fn resolve<'a>(
@@ -50,9 +55,7 @@ impl ArchiveReader {
         freshness: ArchiveFreshness,
     ) -> BoxFuture<'a, Result<ArchivePoint, AppError>> {
         Box::pin(async move {
-            let history = self.select(moment.timeline.as_ref(), shown)?;
-            let is_past = moment.timeline.is_none() && moment.position != ArchivePosition::Latest;
-            let history = if is_past { self.catalog.graph.with_shared_past(history) } else { history };
+            let history = self.history_for(moment, shown)?;
             let query = MomentQuery { history, is_named: moment.timeline.is_some(), shown, freshness };
 
             let point = match moment.position {
@@ -61,32 +64,7 @@ impl ArchiveReader {
                 ArchivePosition::Time(at_ms) => Box::pin(self.resolve_time(&query, at_ms)).await?,
             };
 
-            if let Some(shared) = self.catalog.graph.shared_before_copy(&query.history, &point)
-                && self.catalog.bucket.is_some()
-            {
-                let why =
-                    format!("a copy of the cluster may have written the changes after revision {}", shared.revision);
-                let local =
-                    "only a server's own archive, with `quorate etcd-snapshot export --etcd-s3=false`".to_owned();
-                let choices = vec![shared.to_string(), local];
-                return Err(ArchiveError::AmbiguousTime { moment: shown.to_owned(), why, choices }.into());
-            }
-
-            let Catalog { graph, facts, .. } = &self.catalog;
-            if is_past && let Some(revision) = graph.shared_before_abandoned(facts, &query.history, &point) {
-                let why = format!("the changes after revision {revision} of {} were abandoned", point.timeline);
-                let choices = vec![ArchivePoint { revision, ..point.clone() }.to_string(), point.to_string()];
-                return Err(ArchiveError::AmbiguousTime { moment: shown.to_owned(), why, choices }.into());
-            }
-
-            if let ArchivePosition::Revision(_) = moment.position {
-                Box::pin(self.catalog.keep_branch_of(&point)).await?;
-            } else {
-                Box::pin(self.catalog.refuse_mixed(&point)).await?;
-                if !query.is_named {
-                    Box::pin(self.catalog.refuse_moved(&point)).await?;
-                }
-            }
+            Box::pin(self.check_point(moment, &query.history, &point, shown)).await?;
 
             if !query.is_named {
                 self.notes.extend(self.catalog.rival_notes(&query.history));
@@ -97,6 +75,47 @@ impl ArchiveReader {
 
             Ok(point)
         })
+    }
+
+    /// Returns the timelines on which `moment` can be.
+    pub fn history_for(&self, moment: &Moment, shown: &str) -> Result<History, AppError> {
+        let history = self.select(moment.timeline.as_ref(), shown)?;
+        Ok(if is_in_past(moment) { self.catalog.graph.with_shared_past(history) } else { history })
+    }
+
+    /// Fails if a copy of the cluster may have written `point`, or if the operator has abandoned it. Every point that
+    /// `moment` selects must pass this check, however it was found.
+    pub async fn check_point(
+        &mut self,
+        moment: &Moment,
+        history: &History,
+        point: &ArchivePoint,
+        shown: &str,
+    ) -> Result<(), AppError> {
+        let Catalog { graph, facts, bucket, .. } = &self.catalog;
+
+        if let Some(shared) = graph.shared_before_copy(history, point)
+            && bucket.is_some()
+        {
+            let why = format!("a copy of the cluster may have written the changes after revision {}", shared.revision);
+            let local = "only a server's own archive, with `quorate etcd-snapshot export --etcd-s3=false`".to_owned();
+            let choices = vec![shared.to_string(), local];
+            return Err(ArchiveError::AmbiguousTime { moment: shown.to_owned(), why, choices }.into());
+        }
+
+        if is_in_past(moment)
+            && let Some(revision) = graph.shared_before_abandoned(facts, history, point)
+        {
+            let why = format!("the changes after revision {revision} of {} were abandoned", point.timeline);
+            let choices = vec![ArchivePoint { revision, ..point.clone() }.to_string(), point.to_string()];
+            return Err(ArchiveError::AmbiguousTime { moment: shown.to_owned(), why, choices }.into());
+        }
+
+        if let ArchivePosition::Revision(_) = moment.position {
+            Box::pin(self.catalog.keep_branch_of(point)).await
+        } else {
+            Box::pin(self.catalog.refuse_mixed(point)).await
+        }
     }
 
     /// Returns the timelines of `history` on which `revision` can be restored.

@@ -27,6 +27,7 @@ pub mod deleted;
 pub mod describe;
 mod downloads;
 pub mod error;
+mod fork;
 pub mod gap;
 pub mod listing;
 pub mod live;

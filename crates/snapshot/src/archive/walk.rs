@@ -1,8 +1,9 @@
 //! Walks through the current history of a cluster, from its newest change to its oldest.
 //!
 //! The walk follows each timeline back to the point that its data came from, so it never delivers a change that a
-//! restore has discarded. It takes each revision from a local segment, from the bucket, or from the history in a later
-//! base. A revision that none of them has is reported as a gap, and is never skipped silently.
+//! restore has discarded. It only crosses a fork where the data proves that both timelines are the same. It takes each
+//! revision from a local segment, from the bucket, or from the history in a later base. A revision that none of them
+//! has is reported as a gap, and is never skipped silently.
 
 use futures_util::future::join_all;
 use quorate_base::clock;
@@ -20,6 +21,7 @@ use crate::archive::gap::{GapKind, HistoryGap};
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
 use crate::archive::restore::{ReplayOptions, ReplayProgress};
 use crate::archive::segment::{ArchivedRevision, RevisionDigest, RevisionTime, Segment, SegmentFault};
+use crate::catalog::Catalog;
 
 /// The number of timelines that a walk follows. Forged records could otherwise lead it in a circle.
 const MAX_TIMELINES: usize = 10_000;
@@ -356,6 +358,27 @@ impl<'a> HistoryWalk<'a> {
         Ok(None)
     }
 
+    /// Continues on the timeline that the current timeline has forked from, and returns true, if the open base proves
+    /// that both have the same data at the current revision.
+    async fn cross_fork(&mut self) -> Result<bool, AppError> {
+        let Catalog { graph, facts, .. } = &self.reader.catalog;
+        let revision = self.position.revision;
+        let fork = graph.fork_point(facts, &self.position.timeline).filter(|fork| revision <= fork.revision);
+        let Some(point) = fork.map(|fork| ArchivePoint { revision, ..fork }) else { return Ok(false) };
+
+        let Some(base) = &self.opened else { return Ok(false) };
+        let Some(digest) = self.reader.digest_if_shared(base, &point).await? else { return Ok(false) };
+
+        // That base has the values which the keys had here, whereas a later base of the other timeline may not.
+        self.later_base = Some(base.base.clone());
+        self.timelines_left -= 1;
+        self.enter(point);
+        if self.position.revision == revision {
+            self.digest = Some(digest);
+        }
+        Ok(true)
+    }
+
     /// Gets past revisions that no segment has. Returns `None` if the walk has only moved on.
     async fn cross_missing(&mut self) -> Result<Option<WalkStep>, AppError> {
         if let Some(before) = self.reader.catalog.served.before_bump(&self.position) {
@@ -387,6 +410,10 @@ impl<'a> HistoryWalk<'a> {
             self.jump_to(first - 1);
             let source = ChunkSource::Base(history, time);
             return Ok(Some(WalkStep::Changes(ChangeChunk { timeline, first, last, source })));
+        }
+
+        if below.is_none() && Box::pin(self.cross_fork()).await? {
+            return Ok(None);
         }
 
         // The bump that began a later timeline says nothing about this timeline.

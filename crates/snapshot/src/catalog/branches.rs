@@ -82,9 +82,17 @@ impl Catalog {
         }
         if is_remote {
             Box::pin(self.refuse_mixed(&point)).await?;
-            Box::pin(self.refuse_moved(&point)).await?;
         }
         Ok(())
+    }
+
+    /// Fails if two writers disagree on the newest state, or if an external etcd has lost writes before it.
+    pub async fn refuse_contested_newest(&mut self) -> Result<(), AppError> {
+        let Some(newest) = self.choice.chosen().and_then(|history| self.newest(history)) else { return Ok(()) };
+        if let Some(question) = self.rollback_question(&newest.point) {
+            return Err(question.into());
+        }
+        Box::pin(self.refuse_mixed(&newest.point)).await
     }
 
     /// Returns what `segment` reveals about `revision`. A damaged file is reported when it is needed for a replay.

@@ -58,6 +58,30 @@ impl Catalog {
         starts.chain([point.revision]).min()
     }
 
+    /// Returns the timeline with which the data of `history` has left `left`, and the last revision that both may
+    /// share.
+    pub(crate) fn fork_from(&self, history: &History, left: &Timeline) -> Option<(Timeline, i64)> {
+        // A fork no longer counts if the operator has since restored its other side.
+        let ancestry = self.graph.ancestry(&history.head, &history.past).into_iter();
+        let forks = ancestry.filter_map(|timeline| Some((self.graph.fork_point(&self.facts, &timeline)?, timeline)));
+        let (point, timeline) =
+            forks.filter(|(point, _)| point.timeline == *left).max_by_key(|(point, _)| point.revision)?;
+
+        // Without the bucket, a copy's files are not listed, and the server's own files are right.
+        (self.bucket.is_some() || self.began_with_rollback(&timeline)).then_some((timeline, point.revision))
+    }
+
+    pub(crate) fn began_with_rollback(&self, timeline: &Timeline) -> bool {
+        let mut forks = self.graph.summary(timeline).divergences.iter().filter(|record| record.parent.is_some());
+        forks.any(|record| record.divergence == Some(DivergenceCause::WentBack))
+    }
+
+    /// Returns the last revision of `timeline` that can be part of `history`, if `history` has diverged from it.
+    #[must_use]
+    pub fn last_own_revision(&self, history: &History, timeline: &Timeline) -> Option<i64> {
+        self.fork_from(history, timeline).map(|(_, revision)| revision)
+    }
+
     /// Returns a report for each conflict of the cluster whose history is `own`.
     #[must_use]
     pub fn conflicts(&self, own: &History, invocation: &CliInvocation) -> Vec<ErrorReport> {
@@ -77,7 +101,9 @@ impl Catalog {
 
             let abandon = invocation.action(&["backups", "abandon", &other.head.to_string()]);
             let abandon = abandon.when(ActionCondition::KeepThisSide);
-            let restore = invocation.restore_action(&[&name]).when(ActionCondition::KeepOtherSide);
+            let is_external = self.is_external(&own.head);
+            let args: &[&str] = if is_external { &[&name, "--members-out=./restored"] } else { &[&name] };
+            let restore = invocation.restore_action(args).when(ActionCondition::KeepOtherSide);
 
             Some(ErrorReport::of(&match cause {
                 DivergenceCause::WentBack => {

@@ -1,5 +1,5 @@
-//! Puts the catalog's answers into words: where some data came from, what an answer has passed over, which backup to
-//! restore, and why the operator has to choose.
+//! Puts the catalog's answers into words: what an answer has passed over, which backup to restore, and why the operator
+//! has to choose.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,6 @@ use quorate_plan::authenticity::SignatureState;
 use quorate_plan::history::facts::{BackupFacts, SnapshotFacts};
 use quorate_plan::history::graph::{History, TimelineGraph};
 use quorate_plan::history::newest::RestorablePoint;
-use quorate_plan::history::record::RecordReason;
 use quorate_plan::history::shortfall::BackupShortfall;
 use quorate_plan::start::KnownSnapshot;
 
@@ -26,7 +25,7 @@ use crate::manifest::METADATA_DIR;
 use crate::store::SnapshotStore as _;
 
 /// The number of servers and of other histories that a message names.
-const MAX_NAMED: usize = 5;
+pub(super) const MAX_NAMED: usize = 5;
 
 /// Several histories could be this cluster's.
 #[derive(Debug, thiserror::Error)]
@@ -137,40 +136,6 @@ impl Catalog {
         });
         let snapshot = snapshots.max_by_key(|listed| listed.created).map(|listed| escape_control(&listed.name));
         snapshot.or_else(|| Some(files.max_by_key(|file| file.revision)?.shown.clone()))
-    }
-
-    /// Names a timeline, its servers, and who began it.
-    #[must_use]
-    pub fn describe_timeline(&self, timeline: &Timeline) -> String {
-        format!("timeline {timeline}{}", self.describe_origin(timeline))
-    }
-
-    /// Like [`Self::describe_timeline`], but without the ID. Returns `None` unless `timeline` is in the only history.
-    #[must_use]
-    pub fn describe_only_cluster(&self, timeline: &Timeline) -> Option<String> {
-        let is_only = matches!(self.graph.histories().as_slice(), [only] if only.contains(timeline));
-        let origin = self.describe_origin(timeline);
-        (is_only && !origin.is_empty()).then(|| format!("the cluster{origin}"))
-    }
-
-    /// Returns the words that follow the name of a timeline, which name its servers and who began it.
-    fn describe_origin(&self, timeline: &Timeline) -> String {
-        let summary = self.graph.summary(timeline);
-        let nodes: Vec<&str> = summary.nodes.iter().map(String::as_str).filter(|node| !node.is_empty()).collect();
-        let servers = match nodes.as_slice() {
-            [] => String::new(),
-            all if all.len() > MAX_NAMED => format!(" of {} and others", all[..MAX_NAMED].join(", ")),
-            all => format!(" of {}", all.join(", ")),
-        };
-        let begun = summary.origin.as_ref().map(|origin| {
-            let how = match origin.reason {
-                RecordReason::Created => "an empty cluster",
-                RecordReason::Reset => "a reset or migration",
-                _ => "a restore",
-            };
-            format!(", which began with {how} on {} at {}", origin.node, zoned_second(origin.time_ms))
-        });
-        escape_control(&format!("{servers}{}", begun.unwrap_or_default()))
     }
 
     /// Describes a history and its end.
@@ -307,6 +272,30 @@ impl Catalog {
         rivals.iter().filter(|rival| !self.is_unserved_leftover(rival)).take(MAX_NAMED).map(describe).collect()
     }
 
+    /// Returns the commands that keep the next restore from asking again, if restoring `point` leaves other histories.
+    pub(crate) fn choice_note(&self, point: &ArchivePoint) -> Option<String> {
+        let chosen = self.history_with(&point.timeline).unwrap_or_else(|| self.graph.history(&point.timeline));
+
+        // The restore itself replaces the history that this server is on.
+        let is_left = |rival: &&History| {
+            self.viewer.timeline.as_ref() != Some(&rival.head)
+                && self.graph.holds_keys(rival)
+                && self.graph.are_related(&chosen, rival)
+                && !self.is_unserved_leftover(rival)
+        };
+        let rivals = self.graph.rivals(&chosen);
+        let commands: Vec<String> = rivals.iter().filter(is_left).map(|rival| abandon_command(&rival.head)).collect();
+        if commands.is_empty() {
+            return None;
+        }
+
+        Some(format!(
+            "the backups also have another history, so the next restore on a new machine asks again. To make this \
+             choice permanent, run this once the restored cluster is serving: {}",
+            commands.join(" && ")
+        ))
+    }
+
     /// Returns a warning if a time has selected `timeline`, although the data of `history` did not come from there.
     #[must_use]
     pub fn dead_end_note(&self, history: &History, timeline: &Timeline) -> Option<String> {
@@ -410,6 +399,8 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
+    use quorate_plan::history::record::RecordReason;
+
     use quorate_plan::history::record::{KnownRecord, TimelineRecord, Trust};
 
     use super::*;

@@ -11,9 +11,11 @@
 //! | Read and write timeline records | `records`, `served` |
 //! | Link the backups of earlier versions | `authority` |
 //! | Report another history of the same cluster | `conflict` |
-//! | Tell two writers on one timeline apart, or a clone from a move | `branches`, `moves` |
+//! | Tell two writers on one timeline apart | `branches` |
+//! | Account for a move to other machines | `moves` |
+//! | Find the writes that an external etcd has lost | `rollback` |
 //! | Account for the backups of a member that had wrong data | `doubtful` |
-//! | Describe an answer, and what it has passed over | `describe` |
+//! | Describe an answer, and what it has passed over | `describe`, `origin` |
 //! | Find what a new machine would restore from the bucket | `safe_point` |
 
 mod authority;
@@ -22,8 +24,10 @@ mod conflict;
 pub mod describe;
 mod doubtful;
 mod moves;
+mod origin;
 mod outline;
 pub mod records;
+mod rollback;
 pub mod safe_point;
 mod segments;
 pub mod served;
@@ -374,6 +378,12 @@ impl Catalog {
         }
 
         Ok(())
+    }
+
+    /// Chooses the history again, as a machine that only has the viewer's configuration would.
+    pub fn view_from_new_machine(&mut self) {
+        self.viewer = Viewer { node: std::mem::take(&mut self.viewer.node), ..Viewer::default() };
+        self.choice = self.graph.choose(&self.viewer);
     }
 
     /// Fails if the bucket could not be listed.

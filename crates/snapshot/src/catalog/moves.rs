@@ -1,41 +1,23 @@
-//! Keeps a restore from choosing writes that may be a clone's, until an operator confirms that the cluster has moved.
-//! `quorate_plan::history::moved` finds the moves.
+//! Describes the moves of a cluster to other machines, and pauses pruning after them, because the new machine may be a
+//! clone. A move never keeps a restore from choosing the newest state. `quorate_plan::history::moved` finds the moves.
 
-use quorate_base::error::{AppError, ErrorCode, diagnostic};
+use quorate_base::clock;
+use quorate_base::error::ErrorCode;
 use quorate_base::text::escape_control;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::history::moved::{
-    ClusterMove, MAX_START_SPREAD_MS, confirming_record, first_of_each_start, moves_on,
+    ClusterMove, confirming_record, first_of_each_start, first_written_copy, moves_on, pruning_resumes_ms,
 };
 use quorate_plan::history::record::TimelineRecord;
 
 use crate::archive::describe::zoned_second;
 use crate::catalog::Catalog;
-use crate::catalog::describe::exact_name;
 
-#[derive(Debug, thiserror::Error)]
-#[error("the cluster's data was started on another machine at {time}, so the later writes may be a clone's")]
-struct MovedCluster {
-    time: String,
-    /// The state before each move, as far as it can still be restored.
-    before: Vec<String>,
-    after: String,
-}
-
-diagnostic! { MovedCluster {
-    Self { before, after, .. } => SnapshotAmbiguous(
-        "if the real cluster has made those writes, restore {after}. {}. After a bucket's URL, a name that begins \
-         with @ goes in --to",
-        if before.is_empty() {
-            "No backup from before that is left here".to_owned()
-        } else {
-            format!("To discard them all, restore {}", before.join(" or "))
-        }
-    ),
-}}
+/// The number of moves that a plan names. The newest are chosen.
+const MAX_NAMED_MOVES: usize = 3;
 
 impl Catalog {
     fn unconfirmed_moves(&self, timeline: &Timeline) -> Vec<ClusterMove<'_>> {
@@ -46,96 +28,144 @@ impl Catalog {
         one.is_copy_of(&self.member_ids, &self.served.machine_start)
     }
 
-    /// Checks whether the viewer's data has writes that may be a clone's.
-    #[must_use]
-    pub fn is_move_unconfirmed(&self) -> bool {
-        self.viewer.timeline.as_ref().is_some_and(|own| !self.unconfirmed_moves(own).is_empty())
+    /// Returns the unconfirmed moves that have led to the viewer's cluster. The moves of its copies are left out.
+    fn viewers_moves(&self) -> Vec<ClusterMove<'_>> {
+        let all = self.viewer.timeline.as_ref().map(|own| self.unconfirmed_moves(own)).unwrap_or_default();
+        let is_of_copy =
+            |one: &ClusterMove<'_>| all.iter().any(|copy| self.is_viewers_copy(copy) && copy.is_together_with(one));
+        all.iter().filter(|one| !is_of_copy(one)).copied().collect()
     }
 
-    /// Returns the point at which a copy of the viewer has started on `timeline`, together with a quorum. After a
-    /// confirmation, that only counts for a single server, because a member of a cluster catches up with the copies.
+    /// Checks whether the viewer must not prune the bucket, because it has moved recently, or because it has moved and
+    /// another history differs from its own.
+    #[must_use]
+    pub fn is_pruning_paused(&self) -> bool {
+        let moves = self.viewers_moves();
+        let has_conflict = |own: &Timeline| !self.graph.conflicts(&self.graph.history(own)).is_empty();
+        pruning_resumes_ms(&moves, clock::unix_millis(clock::now())).is_some()
+            || (!moves.is_empty() && self.viewer.timeline.as_ref().is_some_and(has_conflict))
+    }
+
+    /// Returns the point at which a copy of the viewer has started on `timeline`, if that copy has backed up a write.
+    /// After a confirmation, that only counts for a single server, because a member of a cluster catches up with the
+    /// copies.
     #[must_use]
     pub fn copied_at(&self, timeline: &Timeline) -> Option<ArchivePoint> {
-        let alone = moves_on(&self.settings_records, timeline).into_iter().filter(|one| one.start.quorum == 1);
-        let mut moves = self.unconfirmed_moves(timeline).into_iter().chain(alone);
-        moves.find(|one| one.point.timeline == *timeline && self.is_viewers_copy(one)).map(|one| one.point.clone())
+        let mut moves = self.unconfirmed_moves(timeline);
+        moves.retain(|one| one.point.timeline == *timeline);
+        moves.extend(moves_on(&self.settings_records, timeline).into_iter().filter(|one| one.start.quorum == 1));
+
+        first_written_copy(&moves, |one| self.is_viewers_copy(one)).cloned()
     }
 
-    /// Checks whether the viewer is one of the machines that `moves` have led to, or is serving together with them.
-    fn has_taken_part(&self, moves: &[ClusterMove<'_>]) -> bool {
-        let Some(last) = moves.last() else { return false };
+    /// Returns the point at which the viewer has moved on `timeline`, if its previous machine has backed up other
+    /// writes since. The viewer is then a copy.
+    #[must_use]
+    pub fn outlived_at(&self, timeline: &Timeline) -> Option<ArchivePoint> {
+        let own = self.viewers_moves().into_iter().find(|one| *one.start == self.served.machine_start)?;
+        let is_here = |name: &str| self.facts.snapshots.iter().any(|one| one.is_local && one.name == name);
 
-        let own = &self.served.machine_start;
-        let has_moved = own.moved_at.is_some() && own.time_ms.saturating_add(MAX_START_SPREAD_MS) >= last.start.time_ms;
-        let has_served = self.viewer.served.contains(&last.point.timeline.cluster_id);
-        // On a timeline that the viewer has left, it can no longer answer a copy by starting a new timeline.
-        let is_contested = |one: &ClusterMove<'_>| {
-            self.viewer.timeline.as_ref() == Some(&one.point.timeline) && self.is_viewers_copy(one)
-        };
-        has_served && (has_moved || self.viewer.has_quorum) && !moves.iter().any(is_contested)
+        let mut theirs = self.facts.snapshots.iter().filter(|one| own.is_outlived_by(one, &self.viewer.node));
+        let is_outlived = theirs.any(|one| self.graph.placement.timeline_of(one) == *timeline && !is_here(&one.name));
+        (is_outlived && own.point.timeline == *timeline).then(|| own.point.clone())
     }
 
-    /// Returns the record that confirms the moves which have led to the viewer's machine, unless there are none.
+    /// Returns the record that confirms the moves in the viewer's history, unless there are none.
     #[must_use]
     pub fn move_confirmation(&self) -> Option<TimelineRecord> {
-        let own = self.viewer.timeline.as_ref()?;
-        let moves = self.unconfirmed_moves(own);
-        if self.has_taken_part(&moves) { confirming_record(own, &moves, &self.viewer.node) } else { None }
+        confirming_record(self.viewer.timeline.as_ref()?, &self.viewers_moves(), &self.viewer.node)
     }
 
-    /// Returns a warning if the viewer's cluster has been moved or copied, and a restore on a new machine would
-    /// therefore stop to ask.
+    /// Returns a warning while a recent move pauses the pruning of the bucket.
     #[must_use]
     pub fn move_warning(&self, invocation: &CliInvocation) -> Option<SecurityWarning> {
-        let (cause, command) = if let Some(confirmation) = self.move_confirmation() {
-            let time = zoned_second(confirmation.time_ms);
-            let cause = format!("this cluster was moved or copied before {time}, so it prunes nothing in the bucket");
-            (cause, "backups confirm".to_owned())
-        } else {
-            let other = self.graph.recovered_copy(&self.graph.history(self.viewer.timeline.as_ref()?))?;
-            let cause = "another copy of this cluster has written to the same backups".to_owned();
-            (cause, format!("backups abandon {}", other.head))
-        };
+        let moves = self.viewers_moves();
+        let resumes = zoned_second(pruning_resumes_ms(&moves, clock::unix_millis(clock::now()))?);
+        let moved = zoned_second(moves.last()?.start.time_ms);
+
         Some(SecurityWarning {
-            code: ErrorCode::SnapshotAmbiguous,
-            message: format!("{cause}, and a restore on a new machine asks which state to use"),
+            code: ErrorCode::ArchiveNotPruned,
+            message: format!(
+                "this cluster's data was started on another machine at {moved}, so the bucket is not pruned until \
+                 {resumes}"
+            ),
             next: format!(
-                "if this is a clone, set `etcd-s3: false`. If this is the real cluster, stop any copy, and run: {}",
-                invocation.command(&command)
+                "if this is a clone, set `etcd-s3: false`. If this is the real cluster, wait, or resume pruning now: {}",
+                invocation.command("backups confirm")
             ),
         })
     }
 
-    /// Fails if `point`, which quorate has chosen, was written after an unconfirmed move. The new machines are not
-    /// asked, because it is their own data.
-    pub(crate) async fn refuse_moved(&mut self, point: &ArchivePoint) -> Result<(), AppError> {
+    /// Returns a note if `point` has writes from after a move that nobody has confirmed.
+    pub(crate) fn move_note(&self, point: &ArchivePoint) -> Option<String> {
         let moves = self.unconfirmed_moves(&point.timeline);
         let mut starts = first_of_each_start(&moves);
+        starts.retain(|one| one.has_written(&moves));
         starts.retain(|one| one.point.timeline != point.timeline || one.point.revision < point.revision);
-        let starts: Vec<_> = starts.iter().map(|one| (one.point.clone(), zoned_second(one.start.time_ms))).collect();
-        if starts.is_empty() || self.has_taken_part(&moves) {
-            return Ok(());
+
+        let describe = |one: &ClusterMove<'_>| {
+            let before = self.name_before(one.point).unwrap_or_else(|| "no longer in the backups".to_owned());
+            format!("The state before the start at {} is {before}", zoned_second(one.start.time_ms))
+        };
+        let states: Vec<String> = starts.iter().rev().take(MAX_NAMED_MOVES).map(describe).collect();
+        if states.is_empty() {
+            return None;
         }
-        let mut before = Vec::new();
-        for (shared, time) in &starts {
-            self.list_around(shared).await?;
-            let snapshots = self.snapshots_of(&self.graph.history(&shared.timeline));
-            let earlier = snapshots.iter().find(|one| one.revision <= shared.revision);
-            let name = self.name_of(shared).or(earlier.map(|one| escape_control(&one.name)));
-            before.extend(name.map(|name| format!("{name} (the data that was started at {time})")));
-        }
-        let time = starts.into_iter().map(|(_, time)| time).collect::<Vec<_>>().join(" and ");
-        Err(MovedCluster { time, before, after: self.name_of(point).unwrap_or_else(|| point.to_string()) }.into())
+
+        Some(format!(
+            "the data was started on another machine, so if that was a test copy, this has its writes. {}",
+            states.join(". ")
+        ))
     }
 
-    fn name_of(&self, point: &ArchivePoint) -> Option<String> {
-        self.graph.restorable(&self.facts, point).map(|found| exact_name(&found))
+    /// Names the last state up to `point`. The older segments have not been listed, so the archive may have a gap
+    /// there.
+    fn name_before(&self, point: &ArchivePoint) -> Option<String> {
+        let index = &self.facts.index;
+        let has_base = index.bases_of(&point.timeline).any(|base| base.revision <= point.revision);
+        if has_base && index.segments_of(&point.timeline).next().is_some() {
+            return Some(point.to_string());
+        }
+
+        let snapshots = self.snapshots_of(&self.graph.history(&point.timeline));
+        snapshots.iter().find(|one| one.revision <= point.revision).map(|one| escape_control(&one.name))
     }
 
-    /// Fails if the newest state may be a clone's.
-    pub async fn refuse_contested_newest(&mut self) -> Result<(), AppError> {
-        let Some(newest) = self.choice.chosen().and_then(|history| self.newest(history)) else { return Ok(()) };
-        Box::pin(self.refuse_mixed(&newest.point)).await?;
-        Box::pin(self.refuse_moved(&newest.point)).await
+    /// Returns the moves that the records of `timeline` have, each with the name of its server. After a fork, those
+    /// records still name the timeline on which the server has moved.
+    fn moves_recorded_on(&self, timeline: &Timeline) -> Vec<(ClusterMove<'_>, &str)> {
+        let same_cluster = self.graph.timelines().filter(|one| one.cluster_id == timeline.cluster_id);
+        let moves: Vec<_> = same_cluster.flat_map(|one| moves_on(&self.settings_records, one)).collect();
+
+        let records = self.settings_records.iter().map(|known| &known.record);
+        let own = records.filter(|record| record.timeline == *timeline).filter_map(|record| {
+            let found = moves.iter().find(|one| Some(one.start) == record.machine.as_ref())?;
+            Some((*found, record.node.as_str()))
+        });
+        own.collect()
+    }
+
+    /// Returns the last move that the newest data of `timeline` has come through, and the name of its server.
+    pub(super) fn last_move(&self, timeline: &Timeline) -> Option<(ClusterMove<'_>, &str)> {
+        let recorded = self.moves_recorded_on(timeline);
+        let moves: Vec<_> = recorded.iter().map(|(one, _)| *one).collect();
+
+        // A copy records its start before it notices its original, and then takes that start to a timeline of its own.
+        let is_fork =
+            |one: &&Timeline| self.graph.summary(one).diverged_from().is_some_and(|left| left.timeline == *timeline);
+        let departed: Vec<_> =
+            self.graph.timelines().filter(is_fork).flat_map(|fork| self.moves_recorded_on(fork)).collect();
+        let has_departed = |one: &ClusterMove<'_>| {
+            !one.has_written(&moves) && departed.iter().any(|(other, _)| other.is_together_with(one))
+        };
+
+        // If the copy has backed up no write, the later revisions are its original's.
+        let last_revision = self.graph.summary(timeline).last_revision;
+        let is_given_up = |one: &ClusterMove<'_>| {
+            one.point.timeline == *timeline && one.point.revision < last_revision && !one.has_written(&moves)
+        };
+
+        let kept = recorded.into_iter().filter(|(one, _)| !has_departed(one) && !is_given_up(one));
+        kept.max_by_key(|(one, _)| one.start.time_ms)
     }
 }

@@ -143,7 +143,7 @@ async fn prune_stores(
 
     if let Some(remote) = snapshot_stores.remote(command.local).await? {
         pruned.places.push(remote.place());
-        if awaits_move_confirmation(&snapshot_stores.locator(false, |_| {})).await? {
+        if is_paused_by_move(&snapshot_stores.locator(false, |_| {})).await? {
             pruned.notes.push(format!(
                 "nothing is pruned in {}, because this cluster may be a clone. To see what to do, run: quorate status",
                 remote.place()
@@ -173,13 +173,13 @@ async fn prune_stores(
 
 /// Checks whether this server has moved, and may still be a clone. The backups in the bucket would then be its
 /// original's.
-pub async fn awaits_move_confirmation(stores: &SnapshotLocator) -> Result<bool, AppError> {
+pub async fn is_paused_by_move(stores: &SnapshotLocator) -> Result<bool, AppError> {
     if served::load(&stores.data).machine_start.moved_at.is_none() {
         return Ok(false);
     }
     let catalog = stores.catalog().await?;
     catalog.require_all_stores()?;
-    Ok(catalog.is_move_unconfirmed())
+    Ok(catalog.is_pruning_paused())
 }
 
 /// Takes the snapshots out of `all` that seem to be this server's, but are on a timeline that it may not prune. A

@@ -9,7 +9,7 @@ use quorate_base::error::{AppError, ErrorCode, diagnostic};
 use quorate_base::shell::quote;
 use quorate_base::text::{escape_control, format_ago};
 use quorate_etcd::changes::ClusterHead;
-use quorate_plan::archive::moment::{ArchivePosition, unix_time_hint};
+use quorate_plan::archive::moment::{ArchivePosition, Moment, unix_time_hint};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::shortfall::BackupShortfall;
@@ -179,8 +179,8 @@ enum TargetError {
     UnknownException(String),
     #[error("the archive has no change to a key {keys} without a lease; nothing was written")]
     NoChange { keys: String, advice: String },
-    #[error("a restore has discarded the data at {moment}; nothing was written")]
-    Discarded { moment: String, command: String },
+    #[error("{cause} the data at {moment}; nothing was written")]
+    Discarded { cause: &'static str, moment: String, command: String },
     #[error("reverting keys needs the archive of changes, which is off")]
     ArchiveOff,
     #[error("--until is not after --to, so there are no changes to revert")]
@@ -257,10 +257,56 @@ async fn before_last_change(
     Ok(FoundPoint { point: ArchivePoint { timeline, revision: revision - 1 }, description, notes })
 }
 
-fn is_discarded(reader: &ArchiveReader, point: &ArchivePoint) -> bool {
+/// Says what has happened to the data at `point`, unless the cluster's present data has come from it.
+fn why_discarded(reader: &ArchiveReader, point: &ArchivePoint) -> Option<&'static str> {
     let catalog = &reader.catalog;
-    let shortfall = catalog.choice.chosen().and_then(|own| catalog.graph.shortfall(&catalog.facts, own, point));
-    shortfall == Some(BackupShortfall::Discarded)
+    let own = catalog.graph.with_shared_past(catalog.choice.chosen()?.clone());
+
+    if catalog.last_own_revision(&own, &point.timeline).is_some_and(|last| last < point.revision) {
+        Some("after a rollback or a clone's writes, the cluster has continued without")
+    } else if catalog.graph.shortfall(&catalog.facts, &own, point) == Some(BackupShortfall::Discarded) {
+        Some("a restore has discarded")
+    } else {
+        None
+    }
+}
+
+/// Finds `revision`, which can be on several timelines, or only be in etcd's history or in that of a later base.
+async fn at_revision(
+    request: &RepairRequest<'_>,
+    archive: &mut OpenArchive,
+    moment: &Moment,
+    revision: i64,
+    shown: &str,
+    flags_with: &dyn Fn(&str) -> String,
+) -> Result<ArchivePoint, AppError> {
+    let OpenArchive { reader, options, .. } = archive;
+    let history = reader.history_for(moment, shown)?;
+    let timelines = reader.timelines_with(&history, revision).await;
+    let current = request.live.revision;
+    if revision > current && moment.timeline.is_none() && !timelines.as_ref().is_ok_and(|found| !found.is_empty()) {
+        return Err(TargetError::FutureRevision { revision, current }.into());
+    }
+
+    let points: Vec<_> = timelines?.into_iter().map(|timeline| ArchivePoint { timeline, revision }).collect();
+    let is_on_fork = |point: &&ArchivePoint| reader.catalog.last_own_revision(&history, &point.timeline).is_some();
+    let kept = points.iter().find(|point| why_discarded(reader, point).is_none());
+    let found = kept.or(points.iter().find(is_on_fork)).or(points.first()).cloned();
+    let mut point = found.unwrap_or(ArchivePoint { timeline: history.head.clone(), revision });
+
+    // The two sides of a fork use the same revisions for different writes.
+    if revision <= current {
+        let progress = &mut request.frontend.show_progress("reading the archive");
+        let Some(own) = Box::pin(reader.on_own_side(&history, &point, options, progress)).await? else {
+            let cause = "after a rollback, the cluster may have continued without";
+            let command = request.command(&flags_with(&exact_moment(&point)));
+            return Err(TargetError::Discarded { cause, moment: shown.to_owned(), command }.into());
+        };
+        point = own;
+    }
+
+    Box::pin(reader.check_point(moment, &history, &point, shown)).await?;
+    Ok(point)
 }
 
 /// Finds the point that `typed` names. If a restore has discarded it, the error suggests the flags that `flags_with`
@@ -271,28 +317,21 @@ async fn at_moment(
     typed: &str,
     flags_with: &dyn Fn(&str) -> String,
 ) -> Result<FoundPoint, AppError> {
-    let reader = &mut archive.reader;
     let shown = escape_control(typed.trim());
     let moment = &local_moment::parse(typed)?;
 
     let point = if let ArchivePosition::Revision(revision) = moment.position {
-        // A revision can be on several timelines, or only be in the history of a later base.
-        let history = reader.select(moment.timeline.as_ref(), &shown)?;
-        let timelines = reader.timelines_with(&history, revision).await;
-        let current = request.live.revision;
-        if revision > current && moment.timeline.is_none() && !timelines.as_ref().is_ok_and(|found| !found.is_empty()) {
-            return Err(TargetError::FutureRevision { revision, current }.into());
-        }
-        let points: Vec<_> = timelines?.into_iter().map(|timeline| ArchivePoint { timeline, revision }).collect();
-        let current = points.iter().find(|point| !is_discarded(reader, point)).or(points.first()).cloned();
-        current.unwrap_or(ArchivePoint { timeline: history.head, revision })
+        Box::pin(at_revision(request, archive, moment, revision, &shown, flags_with)).await?
     } else {
-        reader.resolve(moment, &shown, archive.freshness).await?
+        archive.reader.resolve(moment, &shown, archive.freshness).await?
     };
+    let reader = &archive.reader;
 
-    if moment.timeline.is_none() && is_discarded(reader, &point) {
+    if moment.timeline.is_none()
+        && let Some(cause) = why_discarded(reader, &point)
+    {
         let command = request.command(&flags_with(&exact_moment(&point)));
-        return Err(TargetError::Discarded { moment: shown, command }.into());
+        return Err(TargetError::Discarded { cause, moment: shown, command }.into());
     }
 
     if !request.accepts_gaps {

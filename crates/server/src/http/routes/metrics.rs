@@ -89,16 +89,21 @@ pub fn render_metrics(
 /// Registers the metrics that come directly from the server's services.
 fn register_measurements(registry: &mut Registry, server: &ServerState, wal_fsync: Option<f64>, drills: &DrillRecord) {
     register_build_info(registry, server);
+
+    let outlook = server.snapshots.outlook.lock().clone();
+    let went_back = server.snapshots.timelines.borrow().conflicts.iter().any(|one| one.code == ErrorCode::EtcdWentBack);
     match &server.context.external {
         Some(external) => {
             let help = "1 if the external etcd has recently come back with older data";
-            let went_back = f64::from(u8::from(external.record().rollback.is_some()));
-            register_gauge(registry, "external_etcd_went_back", help, None, went_back);
+            let is_reported = went_back || outlook.rollback.is_some() || external.record().rollback.is_some();
+            register_gauge(registry, "external_etcd_went_back", help, None, f64::from(u8::from(is_reported)));
         }
         None => register_child_metrics(registry, server),
     }
 
-    let went_back = server.snapshots.timelines.borrow().conflicts.iter().any(|one| one.code == ErrorCode::EtcdWentBack);
+    let help = "1 if a restore from the bucket on a new machine would ask or refuse";
+    register_gauge(registry, "restore_blocked", help, None, f64::from(u8::from(outlook.warning.is_some())));
+
     let help = "1 if the backups have writes that the cluster lacks, and nobody chose to discard them";
     register_gauge(registry, "etcd_went_back", help, None, f64::from(u8::from(went_back)));
 

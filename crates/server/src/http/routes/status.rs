@@ -21,9 +21,10 @@ use quorate_etcd::child::output;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_plan::cluster_health;
 use quorate_plan::cluster_health::QuorumStatus;
+use quorate_plan::command::CliInvocation;
 use quorate_plan::condition::HealthCondition;
 use quorate_plan::etcd_advisories::SecurityWarning;
-use quorate_plan::health::HealthAssessment;
+use quorate_plan::health::{HealthAssessment, undone_writes_warning};
 use quorate_plan::member_faults::MemberStall;
 use quorate_plan::upgrade;
 use quorate_recovery::drill::record::DrillRecord;
@@ -82,12 +83,19 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     status.warnings.extend(unread_identities_warning(&state));
     let downgrade = state.context.facts().ok().and_then(|facts| facts.downgrade_target);
     status.warnings.extend(downgrade.map(|target| upgrade::pending_downgrade(target, invocation)));
-    status.warnings.extend(state.snapshots.timelines.borrow().move_warning.clone());
+    status.warnings.extend(undone_writes_warnings(&status, invocation));
+    status.warnings.extend(state.snapshots.backup_warnings());
 
     status.incidents = state.incidents.incidents();
     status.space = state.space.outlook();
     status.maintenance = state.maintenance_mode.current().await;
     stream::respond(Ok(status))
+}
+
+/// Returns a note for each old data directory with writes that an undo has discarded.
+fn undone_writes_warnings(status: &ServerStatus, invocation: &CliInvocation) -> Vec<SecurityWarning> {
+    let undone = status.old_data.iter().filter(|old| old.is_undone);
+    undone.filter_map(|old| Some(undone_writes_warning(&old.path, old.missing?.writes, invocation))).collect()
 }
 
 /// `GET /v1/status/own`: returns the status without information about the other servers. Those servers use this route

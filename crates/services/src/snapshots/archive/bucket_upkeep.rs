@@ -62,7 +62,7 @@ pub(super) async fn survey(
     let mut prune_failure = None;
     log_ignored(&catalog.ignored);
     if let Some(retention_ms) = retention_ms
-        && !catalog.is_move_unconfirmed()
+        && !catalog.is_pruning_paused()
     {
         prune_failure =
             catalog.prune_bucket(&catalog.prunable(), retention_ms).await.err().map(|failure| failure.to_report());

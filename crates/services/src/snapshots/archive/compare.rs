@@ -102,7 +102,13 @@ async fn compare_files(
             && graph.placement.timeline_of(one) == *timeline
     };
 
+    let was_lost = |segment: &StoredSegment| {
+        is_own_name(service, &segment.name.writer)
+            && unchecked.as_ref().is_some_and(|start| start.lacks_segment(&segment.name))
+    };
+
     if listed.index.last_revision(timeline) > Some(current)
+        || listed.index.segments_of(timeline).any(was_lost)
         || listed.snapshots.iter().any(|one| is_copied(one) || is_ahead(one))
     {
         return Ok(TimelineAgreement::Different);
@@ -110,9 +116,6 @@ async fn compare_files(
 
     let config = service.settings();
     let local = service.archive.state.borrow().index.clone();
-    let oldest = local.segments_of(timeline).map(|segment| segment.name.last).min().unwrap_or(i64::MAX);
-    let context = &service.context;
-    let is_alone = !context.binary.datastore.is_shared() && context.facts().is_ok_and(|facts| facts.members == 1);
     let mut found = TimelineAgreement::Unknown;
 
     for segment in newest_of_others(&listed.index, &local, timeline) {
@@ -131,10 +134,8 @@ async fn compare_files(
 
         found = found.max(match is_different {
             Some(false) => TimelineAgreement::Same,
-            // A single server would still have the segment if it had written it.
-            None if revision <= oldest || !is_alone || found == TimelineAgreement::Same => TimelineAgreement::Unknown,
-            None if !is_own_name(service, &segment.name.writer) => TimelineAgreement::Unknown,
-            Some(true) | None => TimelineAgreement::Different,
+            Some(true) => TimelineAgreement::Different,
+            None => TimelineAgreement::Unknown,
         });
     }
     Ok(found)

@@ -547,7 +547,7 @@ impl Uploader {
             self.sending_base.is_empty() && service.uploads.base_failure().is_none_or(|(_, wait)| wait.is_zero());
         let is_allowed = |base: &BaseSnapshot| base.is_encrypted || !keyring::settings().is_on();
         if let Some(base) = base.filter(|base| is_free && is_allowed(base)) {
-            self.prepare_bucket(service).await?;
+            self.prepare_bucket(service, base.revision).await?;
             let bucket = self.bucket.clone();
             let local = LocalArchive(service.archive.state.borrow().dir.clone());
             let service = service.clone();
@@ -580,9 +580,9 @@ impl Uploader {
     }
 
     /// Makes sure that the bucket shows a move, and that the newest token opens everything there. Call it after
-    /// choosing the files to upload, so that it covers their keys.
-    async fn prepare_bucket(&mut self, service: &SnapshotService) -> Result<(), AppError> {
-        Box::pin(upload_move(service, &self.bucket.0.bucket)).await?;
+    /// choosing the files to upload, which reach `revision`, so that it covers their keys.
+    async fn prepare_bucket(&mut self, service: &SnapshotService, revision: i64) -> Result<(), AppError> {
+        Box::pin(upload_move(service, &self.bucket.0.bucket, revision)).await?;
         let ids = Some(blocking(|| BackupKeys::load().token_keys().map(|key| key.id().clone()).collect()).await?);
         if self.published_keys != ids {
             key_files::required_before_backup(Box::pin(key_files::publish_in_bucket(&self.bucket.0.bucket)).await)?;
@@ -598,8 +598,8 @@ impl Uploader {
         segments: Vec<StoredSegment>,
         concurrency: usize,
     ) -> Result<(), AppError> {
-        if !segments.is_empty() {
-            self.prepare_bucket(service).await?;
+        if let Some(last) = segments.iter().map(|segment| segment.name.last).max() {
+            self.prepare_bucket(service, last).await?;
         }
         let bucket = self.bucket.clone();
         let place = self.place();

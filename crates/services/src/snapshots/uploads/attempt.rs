@@ -76,7 +76,7 @@ pub(crate) async fn attempt(
         abort_stale_uploads(service, &bucket).await;
         let prepare = async {
             key_files::required_before_backup(key_files::publish_in_bucket(&bucket).await)?;
-            upload_move(service, &bucket).await
+            upload_move(service, &bucket, manifest.revision).await
         };
         if let Err(failure) = Box::pin(prepare).await {
             // Drop the client, in case its credentials have expired.

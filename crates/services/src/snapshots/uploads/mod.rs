@@ -332,7 +332,7 @@ async fn prune_bucket(
     base: &NamePrefix,
     uploaded: &Manifest,
 ) -> Option<ErrorReport> {
-    if super::timelines::has_conflict(service) {
+    if super::timelines::has_conflict(service) || service.timelines.borrow().move_warning.is_some() {
         return None;
     }
 
@@ -343,7 +343,7 @@ async fn prune_bucket(
         let stores =
             SnapshotStores { s3: config.clone(), asked: Some(true), ..manage::stores(service, BTreeMap::new())? };
         let locator = stores.locator(true, |_| {});
-        if prune::awaits_move_confirmation(&locator).await? {
+        if prune::is_paused_by_move(&locator).await? {
             return Ok(Vec::new());
         }
         let mut all = remote.list().await?;
@@ -364,6 +364,7 @@ async fn prune_bucket(
         Ok(None) => {}
         Ok(Some(rollback)) => {
             tracing::warn!(code = ErrorCode::EtcdWentBack.name(), held = rollback.snapshot, "{}", rollback.message());
+            service.recheck_outlook();
         }
         Err(failure) => {
             log_failure!(error, failure.to_report(), "cannot hold the snapshots from before etcd went back");

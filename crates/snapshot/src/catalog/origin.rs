@@ -1,0 +1,118 @@
+//! Describes where the data of a timeline came from, so that an operator can tell production from a copy. It only uses
+//! the timeline records, and never decides anything.
+
+use std::collections::BTreeSet;
+
+use quorate_base::text::escape_control;
+use quorate_plan::archive::name::Timeline;
+use quorate_plan::history::moved::{ClusterMove, MAX_START_SPREAD_MS};
+use quorate_plan::history::record::{DivergenceCause, RecordReason, TimelineRecord};
+
+use crate::archive::describe::zoned_second;
+use crate::catalog::Catalog;
+use crate::catalog::describe::MAX_NAMED;
+
+impl Catalog {
+    /// Names a timeline, its servers, and how it began.
+    #[must_use]
+    pub fn describe_timeline(&self, timeline: &Timeline) -> String {
+        format!("timeline {timeline}{}", self.describe_origin(timeline))
+    }
+
+    /// Like [`Self::describe_timeline`], but without the ID. Returns `None` unless `timeline` is in the only history.
+    #[must_use]
+    pub fn describe_only_cluster(&self, timeline: &Timeline) -> Option<String> {
+        let is_only = matches!(self.graph.histories().as_slice(), [only] if only.contains(timeline));
+        let origin = self.describe_origin(timeline);
+        (is_only && !origin.is_empty()).then(|| format!("the cluster{origin}"))
+    }
+
+    /// Returns the words that follow the name of a timeline.
+    fn describe_origin(&self, timeline: &Timeline) -> String {
+        let summary = self.graph.summary(timeline);
+        let fork = summary.divergences.iter().find(|record| record.parent.is_some());
+
+        let mut events = Vec::new();
+        if let Some(origin) = &summary.origin {
+            events.push(self.describe_beginning(origin));
+            events.extend(self.describe_discarded(origin));
+        } else if let Some(fork) = fork {
+            events.push(describe_fork(fork));
+        } else if self.is_external(timeline) && self.graph.history(timeline).past.len() > 1 {
+            // quorate does not start an external etcd, so no record says which backup it was restored from.
+            events.push(format!("had been restored or set up again by {}", zoned_second(summary.first_ms)));
+        }
+
+        let timed = |(one, node): (ClusterMove<'_>, &str)| (one.start.time_ms, node.to_owned());
+        let own_move = self.last_move(timeline).map(timed);
+        let other_move = summary.diverged_from().and_then(|left| self.last_move(&left.timeline)).map(timed);
+        let is_later = |(ms, _): &(u64, String)| {
+            own_move.as_ref().is_none_or(|(own_ms, _)| own_ms.saturating_add(MAX_START_SPREAD_MS) < *ms)
+        };
+        if let Some((ms, _)) = other_move.filter(is_later) {
+            events.push(format!("is not from the other machine on which the data was started at {}", zoned_second(ms)));
+        } else if let Some((ms, node)) = own_move {
+            events.push(format!("was started on another machine, as {node}, at {}", zoned_second(ms)));
+        }
+
+        let events = if events.is_empty() { String::new() } else { format!(", which {}", events.join(", and ")) };
+        escape_control(&format!("{}{events}", self.describe_servers(timeline)))
+    }
+
+    /// Names the servers of `timeline`, to follow a noun.
+    fn describe_servers(&self, timeline: &Timeline) -> String {
+        let nodes = self.graph.summary(timeline).nodes.iter().map(String::as_str);
+        let nodes: Vec<&str> = nodes.filter(|node| !node.is_empty()).collect();
+        match nodes.as_slice() {
+            [] => String::new(),
+            all if all.len() > MAX_NAMED => format!(" of {} and others", all[..MAX_NAMED].join(", ")),
+            all => format!(" of {}", all.join(", ")),
+        }
+    }
+
+    /// Says which writes the restore or reset in `origin` has left behind, if there are any.
+    fn describe_discarded(&self, origin: &TimelineRecord) -> Option<String> {
+        let is_parent = |timeline: &Timeline| origin.parent.as_ref().is_some_and(|parent| parent.timeline == *timeline);
+        let mut others = origin.replaces.iter().filter(|end| !is_parent(&end.timeline));
+        if origin.reason == RecordReason::Restored
+            && let Some(end) = others.rfind(|end| self.graph.summary(&end.timeline).holds_keys)
+        {
+            let servers = self.describe_servers(&end.timeline);
+            return Some(format!("replaced the data{servers} that had reached revision {}", end.revision));
+        }
+
+        let parent = origin.parent.as_ref()?;
+        let claimed = origin.replaces.iter().filter(|end| is_parent(&end.timeline)).map(|end| end.revision);
+        let last = claimed.fold(self.graph.summary(&parent.timeline).last_revision, i64::max);
+        let servers = self.describe_servers(&parent.timeline);
+        match last - parent.revision {
+            ..=0 => None,
+            1 => Some(format!("discarded revision {last}{servers}")),
+            _ => Some(format!("discarded revisions {} to {last}{servers}", parent.revision + 1)),
+        }
+    }
+
+    /// Says how a timeline began. If all servers were restored at once, each of them has written a record like
+    /// `origin`.
+    fn describe_beginning(&self, origin: &TimelineRecord) -> String {
+        let how = match origin.reason {
+            RecordReason::Created => "an empty cluster",
+            RecordReason::Reset => "a reset or migration",
+            _ => "a restore",
+        };
+
+        let records = self.facts.records.iter().map(|known| &known.record);
+        let alike = records.filter(|record| record.timeline == origin.timeline && record.reason == origin.reason);
+        let nodes: BTreeSet<&str> = alike.map(|record| record.node.as_str()).collect();
+        let nodes: Vec<&str> = nodes.into_iter().take(MAX_NAMED).collect();
+        format!("began with {how} on {} at {}", nodes.join(", "), zoned_second(origin.time_ms))
+    }
+}
+
+fn describe_fork(fork: &TimelineRecord) -> String {
+    let why = match fork.divergence {
+        Some(DivergenceCause::WentBack) => "started with older data than the backups had",
+        _ => "found a copy's writes in its backups",
+    };
+    format!("began at {} when {} {why}", zoned_second(fork.time_ms), fork.node)
+}
