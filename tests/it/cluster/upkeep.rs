@@ -212,13 +212,22 @@ fn two_voters_with_different_data_accept_no_writes_until_one_is_removed() {
     cluster.all_mut(Node::start);
     let has_alarm = |node: &Node| node.quorate(&["etcdctl", "--", "alarm", "list"]).out.contains("alarm:CORRUPT");
     eventually("the alarm", || has_alarm(&cluster[0]).then_some(()));
-    let compared = |node: &Node| node.log_since_start().matches("compared the data of all voting members").count();
+    let compared = |node: &Node| node.log_since_start().matches("compared the hashes of the voting members").count();
     for node in cluster.nodes() {
         eventually("the data to be compared twice", || (compared(node) > 1).then_some(()));
     }
     assert!(has_alarm(&cluster[0]));
     let put = |node: &Node| node.quorate(&["etcdctl", "--", "put", "b", "1"]).code;
     assert_ne!(put(&cluster[0]), Some(0));
+
+    // The advice is to compare snapshots, so they must still be saved.
+    let saved = crate::snapshot::save::save(&cluster[0], &[]);
+    let manifest =
+        cluster[0].server_dir().join(format!("db/snapshots/.metadata/{}.json", saved["name"].as_str().unwrap()));
+    let manifest: serde_json::Value = serde_json::from_slice(&std::fs::read(manifest).unwrap()).unwrap();
+    assert_eq!(manifest["alarms"], serde_json::json!(["CORRUPT"]), "{manifest}");
+    cluster[0].wait_event("snapshot-with-alarms", &["alarms=CORRUPT"]);
+
     // Who knows whose data is right removes the other member.
     let next = cluster[0].hint(ErrorCode::AlarmCorrupt, "hashkv").replace("NAME", "node2");
     let typed = cluster[0].type_hint(&next);

@@ -7,41 +7,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use etcd_client::{AlarmAction, AlarmOptions, AlarmType};
 use nix::sys::signal::Signal;
 use quorate_base::durable;
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, eventually, executable, skip};
+use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, executable, skip};
 use crate::snapshot::save::{begin, everything, fill, list, path_of, save};
-
-crate::matrix!(a_corrupt_member_is_saved_and_the_manifest_says_so: v3_5);
-
-mod cases {
-    use super::*;
-
-    pub fn a_corrupt_member_is_saved_and_the_manifest_says_so(etcd: &Etcd) {
-        let mut node = Node::new(etcd).config("node-name: node\n");
-        node.start_ready();
-        node.etcdctl(&["put", "a", "1"]);
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.block_on(async {
-            let mut client = node.access().client().await;
-            let id = client.status().await.unwrap().header().unwrap().member_id();
-            let mut options = AlarmOptions::new();
-            options.with_member(id);
-            client.alarm(AlarmAction::Activate, AlarmType::Corrupt, Some(options)).await.unwrap();
-        });
-        eventually("an unhealthy etcd", || (node.status().code == Some(1)).then_some(()));
-        let item = save(&node, &[]);
-        let name = item["name"].as_str().unwrap();
-        let manifest = node.server_dir().join(format!("db/snapshots/.metadata/{name}.json"));
-        let manifest: serde_json::Value = serde_json::from_slice(&fs::read(manifest).unwrap()).unwrap();
-        assert_eq!(manifest["alarms"], serde_json::json!(["CORRUPT"]), "{manifest}");
-        node.wait_event("snapshot-with-alarms", &["alarms=CORRUPT"]);
-        node.stop();
-    }
-}
 
 /// A client that may write into the directory could exchange what is restored later.
 #[test]
