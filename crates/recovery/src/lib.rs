@@ -36,6 +36,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests create and damage files as an operator would"))]
 
 pub mod adopt;
+pub mod announcement;
 pub mod archive_tail;
 pub mod authentication;
 pub mod backup_plan;

@@ -35,6 +35,7 @@ use quorate_snapshot::fetch::Provenance;
 use quorate_snapshot::file::SnapshotFile;
 use quorate_sql::datastore;
 
+use crate::announcement::ResetAnnouncement;
 use crate::build::ExpectedCluster;
 use crate::database_cas::DatabaseCas;
 use crate::error::ResetError;
@@ -85,6 +86,8 @@ pub struct RecoveryOperation<'a> {
     pub replaced: Option<DirId>,
     /// Keeps an etcd binary that exists only in memory executable for the duration of the operation.
     pub installed: Option<InstalledEtcd>,
+    /// Tells the other servers about the operation. `prepare` sends it once the checks have passed.
+    pub announcement: Option<ResetAnnouncement>,
 }
 
 /// The state after the prepare step. The new data is next to the data in use, and the journal records it.
@@ -158,12 +161,16 @@ impl RecoveryOperation<'_> {
     ) -> Result<PreparedData, AppError> {
         let prepared = async {
             let prepared = if kind == OperationKind::Undo {
+                self.announce().await?;
                 self.prepare_undo().await?
             } else {
                 let checked = self.check(kind, snapshot).await;
                 // Let the build close the snapshot, whose unpacked copy occupies the disk for as long as it is open.
                 self.input = SnapshotInput::default();
-                self.build_new_data(checked?, expected).await?
+                let checked = checked?;
+
+                self.announce().await?;
+                self.build_new_data(checked, expected).await?
             };
             self.write_journal(prepared)
         };
@@ -174,6 +181,11 @@ impl RecoveryOperation<'_> {
             let _ = swap::clean_up(self.data);
         }
         prepared
+    }
+
+    async fn announce(&mut self) -> Result<(), AppError> {
+        let Some(announcement) = &mut self.announcement else { return Ok(()) };
+        Box::pin(announcement.send(self.data)).await
     }
 
     /// Records the prepared operation, so that the next start can finish it or roll it back.

@@ -56,7 +56,11 @@ fn assert_newest_is_refused(node: &Node, flags: &[&str], code: ErrorCode, facts:
 #[test]
 fn damaged_or_empty_server_names_the_survivor() {
     let store = Store::start();
-    let mut cluster = start_and_back_up(Cluster::founding(&Etcd::usual(), 3), &store);
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3);
+    // An announcement restarts the survivor, which then cannot object. This changes the error of a restore that
+    // announces itself before it has looked for survivors.
+    cluster[1].env.push(("FAILPOINTS".into(), "survey::announce=return(enospc)".into()));
+    let mut cluster = start_and_back_up(cluster, &store);
     cluster[2].stop();
     cluster[0].stop();
     damage(&cluster[0]);

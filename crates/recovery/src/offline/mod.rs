@@ -47,7 +47,7 @@ use crate::offline::access::LentAccess;
 use crate::offline::backups::newer_backup_note;
 use crate::offline::input::RestoredBackup;
 use crate::offline::kine_import::KineImport;
-use crate::offline::peers::{NotifiedPeers, PeerCheck};
+use crate::offline::peers::PeerCheck;
 use crate::operation::RecoveryOperation;
 use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess, StagedBackup};
 use crate::report::{ProgressReporter, RecoveryReport};
@@ -242,6 +242,7 @@ async fn recover_this_server(
         replaced: None,
         revision_to_exceed: None,
         installed: Some(binary),
+        announcement: None,
     };
 
     // A real run needs the data directory for itself.
@@ -532,13 +533,15 @@ async fn announce_and_replace_data(
         );
     }
 
-    let others = NotifiedPeers::announce(operation.config, operation.data, peers, operation.options).await?;
+    operation.announcement = Some(peers.announcement(operation.config, operation.options));
     let done = Box::pin(source.replace_data(operation, kind)).await;
 
     // Keep the announcement if only the cluster record could not be written, because the next start finishes the
     // operation.
-    if done.as_ref().is_err_and(|failure| failure.code() != ErrorCode::ResetNotRecorded) {
-        others.withdraw().await;
+    if done.as_ref().is_err_and(|failure| failure.code() != ErrorCode::ResetNotRecorded)
+        && let Some(announcement) = &operation.announcement
+    {
+        announcement.withdraw().await;
     }
     done
 }

@@ -1,7 +1,7 @@
 //! Guards a reset or restore on this server against splitting the cluster.
 //!
-//! [`PeerCheck`] asks the other servers whether there is a reason not to go ahead. [`NotifiedPeers`] then announces the
-//! operation, so that no other server also resets, or keeps serving the old incarnation, before this server is started.
+//! [`PeerCheck`] asks the other servers whether there is a reason not to go ahead. Those that respond later receive the
+//! [`ResetAnnouncement`].
 //!
 //! An unreachable server cannot object. It may be gone for good, or it may still be serving clients behind a network
 //! partition, so the final report names it and explains how to undo the operation.
@@ -9,13 +9,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::client::{ClientTls, ControlCredentials, RemoteConnection, RemoteError};
+use quorate_api::client::{ControlCredentials, RemoteConnection, RemoteError};
 use quorate_api::endpoints;
+use quorate_base::clock;
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{AppError, Diagnostic as _, ErrorCode, ErrorReport, diagnostic};
-use quorate_base::job::blocking;
+use quorate_base::error::{AppError, Diagnostic as _, ErrorCode};
 use quorate_base::shell::quote;
-use quorate_base::{clock, log_failure};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary;
@@ -33,24 +32,11 @@ use quorate_snapshot::catalog::records;
 use quorate_snapshot::store::s3::Bucket;
 use quorate_snapshot::store::s3::store::S3Store;
 
+use crate::announcement::ResetAnnouncement;
 use crate::journal::OperationKind;
 use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess};
 use crate::survey;
 use crate::survey::ClusterSurvey;
-
-/// Another server cannot write the announcement of the reset to its disk.
-#[derive(Debug, thiserror::Error)]
-#[error("{url} cannot record that this server is about to reset or restore the cluster; nothing was changed")]
-struct AnnouncementNotRecorded {
-    url: ServerUrl,
-    force: String,
-    code: ErrorCode,
-    source: RemoteError,
-}
-
-diagnostic! { AnnouncementNotRecorded {
-    Self { force, code, .. } => {*code}("repair that server's disk, or proceed anyway: {force}"),
-}}
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for the other servers to elect a leader, if enough of them are running to form a quorum.
@@ -306,90 +292,18 @@ impl PeerCheck {
     }
 }
 
-/// The servers that have recorded the announcement of a reset or restore.
-#[derive(Debug, Default)]
-pub(super) struct NotifiedPeers {
-    announced: Vec<ServerUrl>,
-    credentials: Option<ControlCredentials>,
-    request: Option<AnnounceRequest>,
-}
-
-impl NotifiedPeers {
-    /// Announces the operation to the servers that responded to the check. Stopped servers are not notified.
-    ///
-    /// # Errors
-    /// Fails if a server cannot record the announcement or another server announced a reset first, unless `--force`
-    /// was given.
-    pub(super) async fn announce(
-        config: &Config,
-        data: &DataDir,
-        peers: &PeerCheck,
-        options: &RecoveryOptions,
-    ) -> Result<Self, AppError> {
-        let is_forced = options.intent.is_forced();
-        if peers.urls.is_empty() {
-            return Ok(Self::default());
-        }
-
-        let of_data = data.clone();
-        let tls = blocking(move || ClientTls::launcher(&of_data)).await?;
-        let mut others = Self {
-            announced: Vec::new(),
-            credentials: tls.ok().map(ControlCredentials::Launcher),
-            request: Some(AnnounceRequest {
-                cluster_id: peers.own.cluster_id.clone(),
-                node: config.node_name.clone(),
-                at: clock::rfc3339(clock::now()),
-                is_withdrawn: false,
-                is_forced,
-            }),
+impl PeerCheck {
+    /// Returns the announcement of this operation for the servers that have responded. Stopped servers are not
+    /// notified.
+    pub(super) fn announcement(&self, config: &Config, options: &RecoveryOptions) -> ResetAnnouncement {
+        let request = AnnounceRequest {
+            cluster_id: self.own.cluster_id.clone(),
+            node: config.node_name.clone(),
+            at: clock::rfc3339(clock::now()),
+            is_withdrawn: false,
+            is_forced: options.intent.is_forced(),
         };
-
-        for url in &peers.urls {
-            match others.send(url, false).await {
-                Ok(()) => others.announced.push(url.clone()),
-                // That server's disk may be full or read-only, which can be the very reason for the reset.
-                Err(error) if is_forced => {
-                    log_failure!(
-                        warn,
-                        ErrorReport::of(&error),
-                        server = %url,
-                        "another server cannot record the announcement of the reset; continuing because --force was \
-                         given"
-                    );
-                }
-                Err(error) => {
-                    others.withdraw().await;
-                    let code = error.code();
-                    if ![ErrorCode::NoSpace, ErrorCode::ReadOnlyFileSystem, ErrorCode::WriteFailed].contains(&code) {
-                        return Err(error.into());
-                    }
-                    let url = url.clone();
-                    let force = forced_command(config, options);
-                    return Err(AnnouncementNotRecorded { url, force, code, source: error }.into());
-                }
-            }
-        }
-
-        Ok(others)
-    }
-
-    async fn send(&self, url: &ServerUrl, is_withdrawn: bool) -> Result<(), RemoteError> {
-        let Some(credentials) = &self.credentials else { return Ok(()) };
-        let Some(request) = &self.request else { return Ok(()) };
-
-        let request = AnnounceRequest { is_withdrawn, ..request.clone() };
-        RemoteConnection::open(url, credentials).await?.post(endpoints::ANNOUNCE_RESET, &request).await
-    }
-
-    /// Withdraws the announcement after the operation has failed, so that the other servers can carry on as before. A
-    /// server that misses this message finds out when this server is started.
-    pub(super) async fn withdraw(&self) {
-        for url in &self.announced {
-            if let Err(error) = self.send(url, true).await {
-                log_failure!(warn, ErrorReport::of(&error), "cannot withdraw the announcement of the reset");
-            }
-        }
+        ResetAnnouncement::new(self.urls.clone(), request, forced_command(config, options))
     }
 }
 

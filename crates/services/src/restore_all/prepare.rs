@@ -173,6 +173,7 @@ async fn build(
         warnings: Vec::new(),
         replaced: None,
         installed: None,
+        announcement: None,
     };
 
     let prepared = operation.prepare(OperationKind::Restore, Some(path), &expected).await?;
