@@ -260,7 +260,7 @@ impl World {
         node.start_ready();
         let present = self.ledger.ancestry(self.ledger.verify(&node.access()));
         let has_lost = in_damaged_snapshot.is_some_and(|write| !present.contains(&write));
-        let plan = restored.err.split_whitespace().collect::<Vec<_>>().join(" ");
+        let plan = &restored.out;
         assert!(!has_lost || plan.contains("had wrong data"), "the restore has fallen back silently: {restored:#?}");
         node.kill_launcher();
     }

@@ -45,10 +45,11 @@ impl ClusterMove<'_> {
         record.time_ms >= self.start.time_ms && record.confirms.contains(self.point)
     }
 
-    /// Checks whether `other` is another server's part of the same move.
+    /// Checks whether `other` is part of the same move. Two starts of one member are always two moves.
     #[must_use]
-    pub const fn is_together_with(&self, other: &Self) -> bool {
-        self.start.time_ms.abs_diff(other.start.time_ms) <= MAX_START_SPREAD_MS
+    pub fn is_together_with(&self, other: &Self) -> bool {
+        let spread_ms = if self.start.member_id == other.start.member_id { 0 } else { MAX_START_SPREAD_MS };
+        self.start.time_ms.abs_diff(other.start.time_ms) <= spread_ms
     }
 
     /// Checks whether the servers in `moves` that have made this move may have backed up a write since.
@@ -255,6 +256,11 @@ mod tests {
             ("another member has uploaded", vec![moved("a", 0, 5, 2), written(moved("b", 900, 6, 2))], Some(5)),
             ("a later move of another server", vec![moved("a", 0, 5, 1), written(moved("b", 900_000, 9, 1))], None),
             ("a clone after an abandoned move", vec![moved("a", 0, 5, 1), written(moved("a", 900_000, 9, 1))], Some(9)),
+            (
+                "a clone just after an abandoned move",
+                vec![moved("a", 0, 5, 1), written(moved("a", 900, 9, 1))],
+                Some(9),
+            ),
         ] {
             let moves = moves_on(&starts, &timeline("a"));
             let found = first_written_copy(&moves, |one| one.start.member_id == "a");
