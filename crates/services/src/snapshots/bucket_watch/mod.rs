@@ -180,11 +180,6 @@ impl BucketChecker {
             None => self.logged.clear(),
         }
 
-        // A new client evaluates the chain of credentials again.
-        if failure.is_some() {
-            self.bucket = None;
-        }
-
         // A new mark also makes the bucket restore less, until another server has refilled it.
         let marks = service.context.agreement.marks().len();
         let has_new_mark = std::mem::replace(&mut self.marks, marks) != marks;

@@ -62,10 +62,10 @@ pub(crate) async fn attempt(
     let place = target.to_string();
     let failed = |error: S3Error| failed_with(&place, error.into());
 
-    let mut is_new = false;
+    let mut is_retry = false;
     loop {
         let bucket = match connected {
-            Some(CachedBucket { target: known, bucket }) if *known == target && !is_new => bucket.clone(),
+            Some(CachedBucket { target: known, bucket }) if *known == target => bucket.clone(),
             _ => {
                 let bucket = Bucket::connect(target.clone(), None).await.map_err(failed)?;
                 *connected = Some(CachedBucket { target: target.clone(), bucket: bucket.clone() });
@@ -78,11 +78,7 @@ pub(crate) async fn attempt(
             key_files::required_before_backup(key_files::publish_in_bucket(&bucket).await)?;
             upload_move(service, &bucket, manifest.revision).await
         };
-        if let Err(failure) = Box::pin(prepare).await {
-            // Drop the client, in case its credentials have expired.
-            *connected = None;
-            return Err(failed_with(&place, failure));
-        }
+        Box::pin(prepare).await.map_err(|failure| failed_with(&place, failure))?;
 
         if pending.is_shared
             && let Some(found) = find_slot_in_bucket(service, &bucket, &manifest).await
@@ -107,14 +103,8 @@ pub(crate) async fn attempt(
                 });
             }
             // Retry once with new credentials.
-            Err(error) if error.credentials_expired() && !is_new => is_new = true,
-            Err(error) => {
-                if error.is_about_credentials() {
-                    // Drop the client, so that the next attempt evaluates the credential chain again.
-                    *connected = None;
-                }
-                return Err(failed(error));
-            }
+            Err(error) if error.credentials_expired() && !is_retry => is_retry = true,
+            Err(error) => return Err(failed(error)),
         }
     }
 }

@@ -4,7 +4,7 @@
 //! with commands.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::environment::EnvironmentVariableRegionProvider;
@@ -15,7 +15,7 @@ use aws_config::provider_config::ProviderConfig;
 use aws_credential_types::Credentials;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_credential_types::provider::{self, ProvideCredentials, SharedCredentialsProvider, future};
-use aws_sdk_s3::config::Region;
+use aws_sdk_s3::config::{Region, SharedHttpClient};
 use parking_lot::Mutex;
 use quorate_base::{clock, faults};
 use quorate_config::s3::S3Target;
@@ -27,6 +27,12 @@ use crate::store::s3::error::{S3Error, S3ErrorKind, root_cause};
 
 /// How long to wait for a credential provider, such as an external process, a role or a running server.
 pub const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long credentials without an expiry time are used before they are looked up again.
+const CREDENTIALS_TTL: Duration = Duration::from_secs(300);
+/// Other credentials are looked up again this long before they expire.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
+/// The minimum time between two lookups that are caused by a denied request.
+const DENIED_LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 /// The provider name for keys that come from the configuration.
 const ACCESS_KEY_OPTION: &str = "etcd-s3-access-key";
 
@@ -57,55 +63,116 @@ impl SharedCredentials {
     }
 }
 
-/// Wraps a credential provider with its own timeout, so that a slow provider is not mistaken for a slow object store.
+/// Where a client's credentials come from.
+#[derive(Clone, Debug)]
+enum CredentialOrigin {
+    Provider(SharedCredentialsProvider),
+    /// The AWS default chain. It only reads a profile once, so each lookup builds a new chain.
+    DefaultChain {
+        http: SharedHttpClient,
+        region: String,
+    },
+}
+
+/// The result of a lookup.
+#[derive(Clone, Debug)]
+struct FoundCredentials {
+    credentials: Credentials,
+    at: Instant,
+}
+
+impl FoundCredentials {
+    fn is_fresh(&self) -> bool {
+        match self.credentials.expiry() {
+            Some(expiry) => {
+                let left = expiry.duration_since(clock::now()).unwrap_or_default();
+                // Short-lived credentials are used for half of their time, instead of being looked up for each request.
+                left > EXPIRY_MARGIN.min(self.at.elapsed())
+            }
+            None => self.at.elapsed() < CREDENTIALS_TTL,
+        }
+    }
+}
+
+/// Keeps the credentials of a client and its clones, and looks them up again once they are old or have been rejected. A
+/// lookup has its own timeout, so that a slow provider is not mistaken for a slow object store.
 #[derive(Clone, Debug)]
 pub struct CachedCredentials {
-    from: SharedCredentialsProvider,
-    /// The credentials that were found when the bucket was opened. They are kept until their first use.
-    found: Arc<Mutex<Option<Credentials>>>,
+    origin: CredentialOrigin,
+    found: Arc<Mutex<Option<FoundCredentials>>>,
+    /// Held during a lookup, so that concurrent requests share its result.
+    lookup: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl CachedCredentials {
     /// Uses the keys in `target` if there are any, then `provider` if it is given, and otherwise the AWS default
     /// credential chain.
+    #[allow(clippy::unused_async, reason = "the signature has been released")]
     pub async fn new(target: &S3Target, provider: Option<SharedCredentialsProvider>) -> Result<Self, S3Error> {
-        let from = if let Some(keys) = &target.keys {
+        let origin = if let Some(keys) = &target.keys {
             let token = keys.session_token.as_ref().map(|token| token.reveal().to_owned());
             let access_key = keys.access_key.reveal();
             let secret_key = keys.secret_key.reveal();
             let mut given = Credentials::new(access_key, secret_key, token, None, ACCESS_KEY_OPTION);
             given.set_property(CredentialSource(keys.source.to_owned()));
-            SharedCredentialsProvider::new(given)
+            CredentialOrigin::Provider(SharedCredentialsProvider::new(given))
         } else if let Some(provider) = provider {
-            provider
+            CredentialOrigin::Provider(provider)
         } else {
-            let around =
-                ProviderConfig::default().with_http_client(connector::client(target, RequestTarget::Credentials)?);
-            let chain = DefaultCredentialsChain::builder().region(sts_region(&around, target));
-            SharedCredentialsProvider::new(chain.configure(around).build().await)
+            let http = connector::client(target, RequestTarget::Credentials)?;
+            CredentialOrigin::DefaultChain { http, region: target.region.clone() }
         };
-        Ok(Self { from, found: Arc::default() })
+        Ok(Self { origin, found: Arc::default(), lookup: Arc::default() })
     }
 
-    async fn query_provider(&self) -> provider::Result {
+    async fn query_origin(&self) -> provider::Result {
+        match &self.origin {
+            CredentialOrigin::Provider(provider) => provider.provide_credentials().await,
+            CredentialOrigin::DefaultChain { http, region } => {
+                let around = ProviderConfig::default().with_http_client(http.clone());
+                let chain = DefaultCredentialsChain::builder().region(sts_region(&around, region));
+                chain.configure(around).build().await.provide_credentials().await
+            }
+        }
+    }
+
+    async fn look_up(&self) -> provider::Result {
         let timeout = faults::tunable("QUORATE_TEST_CREDENTIALS_MS", CREDENTIALS_TIMEOUT);
-        match tokio::time::timeout(timeout, self.from.provide_credentials()).await {
-            Ok(found) => found,
-            Err(_) => Err(CredentialsError::provider_timed_out(timeout)),
-        }
+        let found = tokio::time::timeout(timeout, Box::pin(self.query_origin())).await;
+        let credentials = found.map_err(|_| CredentialsError::provider_timed_out(timeout))??;
+
+        *self.found.lock() = Some(FoundCredentials { credentials: credentials.clone(), at: clock::monotonic() });
+        Ok(credentials)
     }
 
-    async fn take_cached_or_query(&self) -> provider::Result {
-        let found = self.found.lock().take();
-        match found {
-            Some(found) => Ok(found),
-            None => self.query_provider().await,
+    async fn cached_or_looked_up(&self) -> provider::Result {
+        let _lookup = self.lookup.lock().await;
+        let cached = self.found.lock().clone();
+        if let Some(found) = cached.filter(FoundCredentials::is_fresh) {
+            return Ok(found.credentials);
         }
+
+        self.look_up().await.or_else(|error| {
+            // Credentials that have neither expired nor been rejected outlast a provider that fails for a moment.
+            let mut found = self.found.lock();
+            let is_valid =
+                |found: &&mut FoundCredentials| found.credentials.expiry().is_none_or(|at| at > clock::now());
+            let found = found.as_mut().filter(is_valid).ok_or(error)?;
+            found.at = clock::monotonic();
+            Ok(found.credentials.clone())
+        })
+    }
+
+    /// Discards the credentials if `error` shows that they may have been replaced.
+    pub(super) fn note_failure(&self, error: &S3Error) {
+        // A policy can deny many requests in a row, and each lookup may be a request to a provider.
+        let min_age = if error.kind == S3ErrorKind::Denied { DENIED_LOOKUP_INTERVAL } else { Duration::ZERO };
+        self.found.lock().take_if(|found| error.is_about_credentials() && found.at.elapsed() >= min_age);
     }
 
     /// Looks up the current credentials. Returns them together with a description of their source.
     pub async fn find(&self, target: &S3Target) -> Result<(Credentials, String), S3Error> {
-        let found = self.query_provider().await.map_err(|error| {
+        let found = self.look_up().await.map_err(|error| {
             let why = match &error {
                 CredentialsError::ProviderTimedOut(late) => {
                     let seconds = late.timeout_duration().as_secs();
@@ -117,7 +184,6 @@ impl CachedCredentials {
         })?;
         let source =
             found.get_property::<CredentialSource>().map_or_else(|| describe_source(&found), |source| source.0.clone());
-        *self.found.lock() = Some(found.clone());
         Ok((found, source))
     }
 }
@@ -127,17 +193,17 @@ impl ProvideCredentials for CachedCredentials {
     where
         Self: 'a,
     {
-        future::ProvideCredentials::new(self.take_cached_or_query())
+        future::ProvideCredentials::new(self.cached_or_looked_up())
     }
 }
 
 /// Returns the sources of the region in which to assume a role. The machine's region comes first, because the bucket's
 /// region may belong to another provider, or its STS endpoint may be unreachable from a private network.
-fn sts_region(around: &ProviderConfig, target: &S3Target) -> RegionProviderChain {
+fn sts_region(around: &ProviderConfig, bucket_region: &str) -> RegionProviderChain {
     RegionProviderChain::first_try(EnvironmentVariableRegionProvider::new())
         .or_else(ProfileFileRegionProvider::builder().configure(around).build())
         .or_else(ImdsRegionProvider::builder().configure(around).build())
-        .or_else(Region::new(target.region.clone()))
+        .or_else(Region::new(bucket_region.to_owned()))
 }
 
 /// Looks up this process's credentials, so that they can be shared with a command for a limited time.

@@ -170,6 +170,7 @@ impl Bucket {
     }
 
     /// Creates a client without looking up its credentials yet.
+    #[allow(clippy::unused_async, reason = "the signature has been released")]
     pub async fn prepare(target: S3Target, provider: Option<SharedCredentialsProvider>) -> Result<Self, S3Error> {
         let credentials = CachedCredentials::new(&target, provider).await?;
         let http = connector::client(&target, RequestTarget::Store)?;
@@ -184,8 +185,8 @@ impl Bucket {
             .http_client(http)
             .interceptor(headers::MergeRepeatedHeaders)
             .credentials_provider(credentials.clone())
-            // `CachedCredentials` has its own timeout, which must expire first.
-            .identity_cache(IdentityCache::lazy().load_timeout(credentials::CREDENTIALS_TIMEOUT * 2).build())
+            // The SDK's cache could not discard credentials that the store has rejected.
+            .identity_cache(IdentityCache::no_cache())
             .region(Region::new(target.region.clone()))
             .force_path_style(is_path_style(&target))
             // Many stores reject the checksum trailers that the SDK sends by default. `upload` compares checksums
@@ -256,7 +257,9 @@ impl Bucket {
     where
         E: aws_sdk_s3::error::ProvideErrorMetadata + std::error::Error + 'static,
     {
-        S3Error::from_sdk_error(&self.target, act, self.url(key), error)
+        let error = S3Error::from_sdk_error(&self.target, act, self.url(key), error);
+        self.credentials.note_failure(&error);
+        error
     }
 
     /// Refines a "not found" error from a HEAD request. The response has no body, so a second request is needed to
