@@ -67,6 +67,17 @@ fn clock_revision(now: SystemTime) -> i64 {
     i64::try_from(elapsed.as_micros() / MICROS_PER_REVISION).unwrap_or(i64::MAX).min(MAX_CLOCK_REVISION)
 }
 
+/// Decides whether to rewrite a database of `size` bytes without the history that a bump discards. It has `records`
+/// records for `keys` keys. A rewrite reads each record twice, which is far quicker than etcd can index it.
+#[must_use]
+pub fn pays_to_drop_history(records: u64, keys: u64, size: u64) -> bool {
+    const MIN_OUTDATED_RECORDS: u64 = 50_000;
+    const MIN_BYTES: u64 = 256 << 20;
+
+    let outdated = records.saturating_sub(keys);
+    outdated > keys / 4 && (outdated >= MIN_OUTDATED_RECORDS || (size >= MIN_BYTES && outdated > keys))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -110,6 +121,19 @@ mod tests {
                 at += Duration::from_millis(millis.into());
                 seen = revision + i64::from(millis * writes_per_milli);
             }
+        }
+    }
+
+    #[test]
+    fn history_is_only_dropped_if_there_is_much_of_it() {
+        for (what, records, keys, size, expected) in [
+            ("a small database", 40_000, 10, 1 << 20, false),
+            ("one version of each key", 1_000_100, 1_000_000, 1 << 30, false),
+            ("a few changes", 1_200_000, 1_000_000, 1 << 30, false),
+            ("five versions of each key", 1_500_000, 300_000, 1 << 27, true),
+            ("a few large values", 5000, 100, 1 << 30, true),
+        ] {
+            assert_eq!(pays_to_drop_history(records, keys, size), expected, "{what}");
         }
     }
 }

@@ -36,6 +36,7 @@ use quorate_snapshot::{inspect, trailer};
 use quorate_sql::datastore;
 use quorate_sql::datastore::DatastoreError;
 
+use crate::drop_history::drop_history;
 pub use crate::expected_cluster::ExpectedCluster;
 use crate::journal::fault_point;
 use crate::source::SourceSnapshot;
@@ -175,7 +176,7 @@ pub fn build(
                 DatabaseCorruption::new(snapshot.database_size, "the trailing SHA-256 does not match the database");
             Err(VerifyError::Corrupt { path: snapshot.path.clone(), finding, hash_is_right: None }.into())
         }
-        built => complete(built?, dir, spec),
+        built => complete(built?, dir, spec, control, progress),
     }
 }
 
@@ -214,7 +215,7 @@ pub(crate) fn build_from_source(
         return Err(BuildError::Cancelled);
     }
 
-    complete(built?, dir, spec)
+    complete(built?, dir, spec, control, progress)
 }
 
 /// Puts the database of `source` at `path`, without its trailer.
@@ -242,9 +243,27 @@ fn move_or_copy_database(
 }
 
 /// Takes the steps that have to wait until the snapshot is known to be intact.
-fn complete(built: BuiltDataDir, dir: &Path, spec: &DataDirSpec) -> Result<BuiltDataDir, BuildError> {
+fn complete(
+    mut built: BuiltDataDir,
+    dir: &Path,
+    spec: &DataDirSpec,
+    control: &JobControl,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<BuiltDataDir, BuildError> {
     // Count the dropped keys too, because a snapshot that contains only locks is not empty.
     plan::check_not_empty(built.inspection.keys + built.dropped.keys, spec.allow_empty)?;
+
+    if spec.raise > 0
+        && spec.datastore == Datastore::Etcd
+        && let Some(compacted) = drop_history(&database_path(dir), &built.inspection, built.size, control, progress)?
+    {
+        built.inspection = compacted.summary;
+        built.size = compacted.size;
+    }
+    if control.is_cancelled() {
+        return Err(BuildError::Cancelled);
+    }
+
     convert_datastore(dir, spec)?;
     Ok(built)
 }

@@ -49,6 +49,7 @@ pub mod copy_back;
 pub mod data_lock;
 pub mod database_cas;
 pub mod drill;
+mod drop_history;
 pub(crate) mod dry_run;
 pub mod error;
 mod expected_cluster;

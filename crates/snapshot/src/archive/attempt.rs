@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use quorate_base::durable;
 use quorate_base::job::JobControl;
@@ -56,6 +57,8 @@ pub(super) struct ReplayRequest {
     pub history: ReplayHistory,
     pub prefix: Vec<u8>,
     pub usage: SnapshotUsage,
+    /// Receives the number of times that the replay expects to read its input.
+    pub passes: Arc<AtomicU64>,
 }
 
 /// The result of a [`ReplayRequest`].
@@ -164,6 +167,8 @@ impl ReplayRequest {
             prefix: &self.prefix,
             writes_back: self.usage == SnapshotUsage::Private,
             job,
+            passes: &self.passes,
+            adds_leases: true,
         };
 
         durable::remove_file(to)?;

@@ -23,6 +23,7 @@ mod attempt_error;
 pub mod base;
 pub mod changes;
 pub mod check;
+pub mod compact;
 pub mod deleted;
 pub mod describe;
 mod downloads;

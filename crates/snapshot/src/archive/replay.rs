@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _};
@@ -19,7 +20,7 @@ use quorate_base::job::JobControl;
 use quorate_base::{durable, host};
 use quorate_boltdb::bulk::BulkWriter;
 use quorate_boltdb::database::{BoltDatabase, LengthCheck};
-use quorate_boltdb::keyspace::KeyChange;
+use quorate_boltdb::keyspace::{KeyChange, KeyRecord};
 use quorate_boltdb::page::{DatabaseCorruption, ReadError};
 use quorate_boltdb::walk::{BucketVisitor, CONTINUE, WalkFlow};
 use quorate_boltdb::{keyspace, schema};
@@ -63,6 +64,10 @@ pub(super) struct Replay<'a> {
     pub writes_back: bool,
     /// Its `done` counts the bytes that have been read, in all passes.
     pub job: &'a JobControl,
+    /// Receives the number of passes that are expected in all.
+    pub passes: &'a AtomicU64,
+    /// False if the leases are copied as they are, even if a record refers to another lease.
+    pub adds_leases: bool,
 }
 
 /// What a replay has learned besides the database itself.
@@ -153,12 +158,14 @@ impl Replay<'_> {
 
         let mut last = self.summary.revision;
         let mut hasher = RevisionHasher::default();
+        let done_with_base = self.job.done() + self.base.database_size;
         self.each_pair(b"key", |key, value| {
             if visit(key, value)? == last {
                 hasher.add(key, value);
             }
             self.advance(key.len() + value.len())
         })?;
+        self.job.set_done(done_with_base);
 
         // A compaction may have removed some records of the base's last revision.
         let is_complete = last > 1 && self.summary.compact_revision < Some(last);
@@ -210,15 +217,24 @@ impl Replay<'_> {
         let mut superseded = SupersededRecords::default();
         let hasher = KeyHasher::default();
         let mut shard = self.compact.map(|_| KeyShard::ALL);
+        let mut passes = u64::from(shard.is_some()) + 1;
+        self.passes.store(passes, Ordering::Relaxed);
+
         while let Some(current) = shard {
-            let mut newest = NewestRecords::new(MAX_TRACKED_KEYS, current);
+            let mut newest = NewestRecords::of_live_keys(MAX_TRACKED_KEYS, current);
             self.each_record(|position, change, _, _| {
-                if Some(change.record.revision.main) <= self.compact && change.record.key.starts_with(self.prefix) {
-                    newest.add(hasher.hash(change.record.key), position, change.record.is_put(), &mut superseded);
+                let KeyRecord { revision, key, .. } = change.record;
+                if Some(revision.main) <= self.compact && key.starts_with(self.prefix) {
+                    // A deletion at the compact revision is kept, unless it has been superseded.
+                    let is_kept = change.record.is_put() || Some(revision.main) == self.compact;
+                    newest.add(hasher.hash(key), position, is_kept, &mut superseded);
                 }
                 Ok(())
             })?;
             newest.finish(&mut superseded);
+
+            self.passes.store(passes + newest.shard().remaining(), Ordering::Relaxed);
+            passes += 1;
             shard = newest.shard().next();
         }
         Ok(superseded)
@@ -268,7 +284,7 @@ impl Replay<'_> {
                     Ok(())
                 })?;
 
-                if bucket == "lease" {
+                if bucket == "lease" && self.adds_leases {
                     facts.guessed_leases = add_leases(&mut pairs, &used_leases, &pass.lease_ttls);
                 } else if let ("meta", Some(compact)) = (bucket.as_str(), self.compact) {
                     let marks = ["finishedCompactRev", "scheduledCompactRev"];

@@ -287,6 +287,7 @@ impl ArchiveReader {
         let path = options.dir.join(format!("revision-{}-{}", point.revision, point.timeline));
         let timed = self.timed.as_ref().filter(|timed| timed.point == *point);
         let job = CancelOnDrop(JobControl::default());
+        let passes = std::sync::Arc::new(AtomicU64::new(1));
         let request = ReplayRequest {
             base: found.path.clone(),
             base_hashes: found.source.hashes(),
@@ -299,13 +300,14 @@ impl ArchiveReader {
             history: options.history,
             prefix: options.prefix.clone(),
             usage: options.usage,
+            passes: passes.clone(),
         };
         let to = path.clone();
         let worker_job = job.0.clone();
         let revision = base.revision;
         let working = blocking(move || request.run(revision, &cover, &to, &worker_job));
-        // A replay reads its input twice.
-        let done = with_progress(working, || progress(FetchStep::Replay, (job.0.done() / 2).min(total), total)).await?;
+        let replayed = || (job.0.done() / passes.load(Ordering::Relaxed).max(1)).min(total);
+        let done = with_progress(working, || progress(FetchStep::Replay, replayed(), total)).await?;
         if matches!(done, Err(AttemptError::Base(_))) {
             found.source.record_if_corrupt().await;
         }

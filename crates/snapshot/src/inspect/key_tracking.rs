@@ -76,6 +76,12 @@ impl KeyShard {
         self.width = (self.width / 2).max(1);
     }
 
+    /// Returns the number of shards of the same width after this shard.
+    #[must_use]
+    pub fn remaining(self) -> u64 {
+        (1u64 << 32).saturating_sub(self.from + self.width).div_ceil(self.width.max(1))
+    }
+
     /// Returns the next shard of the same width, or `None` if this is the last shard.
     #[must_use]
     pub fn next(self) -> Option<Self> {
@@ -132,12 +138,28 @@ pub struct NewestRecords {
     tidy_at: usize,
     /// For each value of the top 16 hash bits, the index of the first entry that has it.
     starts: Vec<u32>,
+    /// True if a key is dropped once its newest record is a tombstone.
+    forgets_deleted: bool,
 }
 
 impl NewestRecords {
     #[must_use]
     pub fn new(capacity: usize, share: KeyShard) -> Self {
-        Self { entries: Vec::new(), share, capacity, tidy_at: capacity.min(1 << 16), starts: Vec::new() }
+        Self {
+            entries: Vec::new(),
+            share,
+            capacity,
+            tidy_at: capacity.min(1 << 16),
+            starts: Vec::new(),
+            forgets_deleted: false,
+        }
+    }
+
+    /// Returns a table that only needs room for the keys that exist. A tombstone still supersedes the older records,
+    /// but is not always marked itself if the key is written again.
+    #[must_use]
+    pub fn of_live_keys(capacity: usize, share: KeyShard) -> Self {
+        Self { forgets_deleted: true, ..Self::new(capacity, share) }
     }
 
     /// Returns the shard that is covered. It shrinks when the distinct keys take up more than three quarters of the
@@ -182,11 +204,11 @@ impl NewestRecords {
                 .entries
                 .get(index + 1)
                 .is_none_or(|next| next >> (POSITION_BITS + 1) != entry >> (POSITION_BITS + 1));
-            if is_newest {
+            if !is_newest {
+                superseded.mark(entry_position(entry));
+            } else if entry & 1 == 1 || !self.forgets_deleted {
                 self.entries[kept] = entry;
                 kept += 1;
-            } else {
-                superseded.mark(entry_position(entry));
             }
         }
         self.entries.truncate(kept);
@@ -335,5 +357,20 @@ mod tests {
             let distinct: std::collections::HashSet<_> = keys.iter().collect();
             prop_assert_eq!(twice, keys.len() - distinct.len());
         }
+    }
+
+    /// Regression test: keys whose names never repeat needed further passes, although they had been deleted.
+    #[test]
+    fn deleted_keys_need_no_further_pass() {
+        let hasher = KeyHasher::default();
+        let mut superseded = SupersededRecords::default();
+        let mut newest = NewestRecords::of_live_keys(64, KeyShard::ALL);
+        for place in 0..2000u64 {
+            newest.add(hasher.hash(&(place / 2).to_be_bytes()), place, place % 2 == 0, &mut superseded);
+        }
+        newest.finish(&mut superseded);
+
+        assert_eq!((newest.shard().remaining(), newest.live_keys()), (0, 0));
+        assert!((0..2000).all(|place| superseded.contains(place) == (place % 2 == 0)));
     }
 }
