@@ -33,8 +33,8 @@ pub struct PastKeys {
     /// The cluster that has answered.
     pub cluster_id: String,
     pub pairs: Vec<KeyValue>,
-    /// True if the range has further keys.
-    pub has_more: bool,
+    /// The number of keys in the range, including `pairs`. It is 0 if single keys were read.
+    pub count: u64,
 }
 
 fn cluster_id_in(header: Option<&ResponseHeader>) -> String {
@@ -52,14 +52,18 @@ impl EtcdClient {
             TxnOpResponse::Get(mut found) => found.take_kvs(),
             _ => Vec::new(),
         });
-        Ok(PastKeys { cluster_id: cluster_id_in(answer.header()), pairs: pairs.collect(), has_more: false })
+        Ok(PastKeys { cluster_id: cluster_id_in(answer.header()), pairs: pairs.collect(), count: 0 })
     }
 
     /// Reads the first `limit` keys from `first` up to `end` at `revision`.
     pub async fn page_at(&self, first: &[u8], end: &[u8], revision: i64, limit: i64) -> Result<PastKeys, ClientError> {
         let options = GetOptions::new().with_range(end).with_revision(revision).with_limit(limit);
         let mut answer = self.range(first, options).await?;
-        Ok(PastKeys { cluster_id: cluster_id_in(answer.header()), has_more: answer.more(), pairs: answer.take_kvs() })
+        Ok(PastKeys {
+            cluster_id: cluster_id_in(answer.header()),
+            count: answer.count().unsigned_abs(),
+            pairs: answer.take_kvs(),
+        })
     }
 
     async fn range(&self, key: &[u8], options: GetOptions) -> Result<GetResponse, ClientError> {

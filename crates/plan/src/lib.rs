@@ -69,6 +69,7 @@ pub mod member_faults;
 pub mod membership;
 mod multipart;
 mod orphan;
+pub mod range_pages;
 pub mod rejoin;
 pub mod renewal;
 pub mod reset_check;

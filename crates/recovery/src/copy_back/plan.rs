@@ -1,7 +1,7 @@
 //! Plans a repair by comparing the keys of an earlier moment with the running etcd. It only reads.
 //! `quorate_plan::revert` decides what happens to each key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use aws_lc_rs::digest;
 use etcd_client::KeyValue;
@@ -58,6 +58,18 @@ impl RepairPlan {
     pub fn new(
         policy: RepairPolicy,
         selection: &KeySelection,
+        earlier: SelectedKeys,
+        until: Option<&SelectedKeys>,
+        writer: &mut KeyWriter<'_>,
+    ) -> Result<Self, AppError> {
+        Self::of_changed(policy, selection, None, earlier, until, writer)
+    }
+
+    /// Like [`Self::new`]. If the selected keys that have `changed` are known, it reads no other keys from etcd.
+    pub(super) fn of_changed(
+        policy: RepairPolicy,
+        selection: &KeySelection,
+        changed: Option<&BTreeSet<Vec<u8>>>,
         mut earlier: SelectedKeys,
         until: Option<&SelectedKeys>,
         writer: &mut KeyWriter<'_>,
@@ -78,27 +90,38 @@ impl RepairPlan {
         };
 
         if policy.is_revert() {
-            let (first, end) = selection.range();
-            writer.each_in_range(first, &end, false, |live| {
-                let key = live.key();
-                if selection.contains(key)
-                    && !earlier.contains_key(key)
-                    && until.is_none_or(|all| all.contains_key(key))
-                {
-                    plan.add(key, None, Some(live), until);
+            let is_created = |key: &[u8]| {
+                selection.contains(key) && !earlier.contains_key(key) && until.is_none_or(|all| all.contains_key(key))
+            };
+            let add_created = |live: &KeyValue| {
+                if is_created(live.key()) {
+                    plan.add(live.key(), None, Some(live), until);
                 }
-            })?;
+            };
+            if let Some(changed) = changed {
+                let created: Vec<_> = changed.iter().filter(|key| is_created(key)).cloned().collect();
+                writer.each_of(&created, add_created)?;
+            } else {
+                let (first, end) = selection.range();
+                writer.each_in_range(first, &end, false, add_created)?;
+            }
         }
 
         earlier.retain(|key, saved| {
             until.and_then(|all| all.get(key)).is_none_or(|it| it.mod_revision != saved.mod_revision)
         });
-        for (first, end) in ranges(&earlier, selection) {
-            writer.each_in_range(&first, &end, !policy.keeps_existing(), |live| {
-                if earlier.get(live.key()).is_some_and(|saved| !plan.add(live.key(), Some(saved), Some(live), until)) {
-                    earlier.remove(live.key());
-                }
-            })?;
+        let (keys, ranges) = match changed {
+            Some(_) => (earlier.keys().cloned().collect(), Vec::new()),
+            None => (Vec::new(), ranges(&earlier, selection)),
+        };
+        let mut compare = |live: &KeyValue| {
+            if earlier.get(live.key()).is_some_and(|saved| !plan.add(live.key(), Some(saved), Some(live), until)) {
+                earlier.remove(live.key());
+            }
+        };
+        writer.each_of(&keys, &mut compare)?;
+        for (first, end) in ranges {
+            writer.each_in_range(&first, &end, !policy.keeps_existing(), &mut compare)?;
         }
         earlier.retain(|key, saved| plan.differing.contains_key(key) || plan.add(key, Some(saved), None, until));
 

@@ -18,10 +18,13 @@ use quorate_base::job::JobControl;
 use quorate_base::{clock, faults};
 use quorate_config::Config;
 use quorate_config::external::ExternalEtcdConfig;
+use quorate_etcd::browse::range_end;
 use quorate_etcd::changes::ClusterHead;
 use quorate_etcd::client::ClientError;
 use quorate_etcd::external::ExternalEtcd;
 use quorate_pki::{CaFile, SERVER_CA};
+use quorate_plan::range_pages::RangePager;
+use quorate_snapshot::archive::live::range_page;
 use tokio::runtime::Runtime;
 
 const MAX_OPERATIONS: usize = 128;
@@ -241,18 +244,17 @@ impl<'a> KeyWriter<'a> {
         with_values: bool,
         mut see: impl FnMut(&KeyValue),
     ) -> Result<(), KeyRequestFailed> {
-        let mut from = if first.is_empty() { vec![0] } else { first.to_vec() };
-        // etcd counts the whole range for every page, so small pages take quadratic time.
+        let mut pager = RangePager::new(first, end);
         let mut limit = if with_values { PAGE_KEYS } else { 16 * PAGE_KEYS };
         loop {
-            let mut options = GetOptions::new().with_range(end).with_limit(limit).with_revision(revision);
+            let mut options = GetOptions::new().with_range(pager.end()).with_limit(limit).with_revision(revision);
             if !with_values {
                 options = options.with_keys_only();
             }
 
             let mut client = self.client.clone();
             let asked = retry_transient(self.job, READ_RETRY_TIMEOUT, async || {
-                client.get(from.clone(), Some(options.clone())).await
+                client.get(pager.start(), Some(options.clone())).await
             });
             let answer = match self.runtime.block_on(asked).0 {
                 Err(error) if is_too_large(&error) && limit > 1 => {
@@ -263,14 +265,52 @@ impl<'a> KeyWriter<'a> {
             };
 
             answer.kvs().iter().for_each(&mut see);
-            match answer.kvs().last() {
-                // The count covers the whole range, so a higher count means that there are more pages.
-                Some(last) if answer.count() > i64::try_from(answer.kvs().len()).unwrap_or(i64::MAX) => {
-                    from = key_successor(last.key());
-                }
-                _ => return Ok(()),
+            if !pager.advance(range_page(answer.kvs(), answer.count().unsigned_abs())) {
+                return Ok(());
             }
         }
+    }
+
+    /// Calls `see` with each of `keys` that exists.
+    pub(super) fn each_of(
+        &mut self,
+        mut keys: &[Vec<u8>],
+        mut see: impl FnMut(&KeyValue),
+    ) -> Result<(), KeyRequestFailed> {
+        let mut limit = MAX_OPERATIONS;
+        while !keys.is_empty() {
+            let (batch, rest) = keys.split_at(limit.min(keys.len()));
+            let reads = Txn::new().and_then(batch.iter().map(|key| TxnOp::get(key.clone(), None)).collect::<Vec<_>>());
+
+            let mut client = self.client.clone();
+            let asked = retry_transient(self.job, READ_RETRY_TIMEOUT, async || client.txn(reads.clone()).await);
+            let answer = match self.runtime.block_on(asked).0 {
+                Err(error) if is_too_large(&error) && limit > 1 => {
+                    limit /= 2;
+                    continue;
+                }
+                answer => answer.map_err(|source| request_error(self.config, false, source))?,
+            };
+
+            for response in answer.op_responses() {
+                if let TxnOpResponse::Get(found) = response {
+                    found.kvs().iter().for_each(&mut see);
+                }
+            }
+            keys = rest;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of keys under `prefix`. etcd blocks writes while it counts them.
+    pub(super) fn count(&mut self, prefix: &[u8]) -> Result<usize, KeyRequestFailed> {
+        let options = GetOptions::new().with_range(range_end(prefix)).with_count_only();
+        let mut client = self.client.clone();
+        let asked = retry_transient(self.job, READ_RETRY_TIMEOUT, async || {
+            client.get(prefix.max(b"\0"), Some(options.clone())).await
+        });
+        let answer = self.runtime.block_on(asked).0.map_err(|source| request_error(self.config, false, source))?;
+        Ok(usize::try_from(answer.count()).unwrap_or(0))
     }
 
     /// Writes the keys that are still as expected, and calls `ended` with the outcome for each key. If the job is

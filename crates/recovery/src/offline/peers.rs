@@ -13,7 +13,7 @@ use quorate_api::client::{ControlCredentials, RemoteConnection, RemoteError};
 use quorate_api::endpoints;
 use quorate_base::clock;
 use quorate_base::datadir::DataDir;
-use quorate_base::error::{AppError, Diagnostic as _, ErrorCode};
+use quorate_base::error::{AppError, ErrorCode};
 use quorate_base::shell::quote;
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;

@@ -24,6 +24,9 @@ const PAGE_KEYS: usize = 50;
 const MAX_FOLDERS: usize = 100;
 /// The number of keys that one request of a search for folders reads, without their values.
 const FOLDER_SEARCH_KEYS: usize = 1000;
+/// etcd blocks writes while it counts the keys for a page, so the search for folders among more keys is cut short.
+const MAX_RECOUNTED_KEYS: u64 = 100_000;
+const FOLDER_SEARCH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 /// The maximum number of changes in one response.
 const MAX_CHANGES: usize = 20;
 /// How much of a value is shown in a listing.
@@ -89,6 +92,7 @@ fn to_listed_folders(folders: BTreeMap<Vec<u8>, u64>) -> Vec<ListedFolder> {
 async fn live_folders(client: &EtcdClient, prefix: &[u8]) -> Result<BTreeMap<Vec<u8>, u64>, LiveReadError> {
     let mut folders = BTreeMap::<Vec<u8>, u64>::new();
     let mut after = Vec::new();
+    let begun = quorate_base::clock::monotonic();
     for _ in 0..MAX_FOLDERS {
         let page = client.list_page(prefix, &after, FOLDER_SEARCH_KEYS).await?;
         for folder in page.keys.iter().filter_map(|key| browse_page::folder_of(key, prefix)) {
@@ -106,7 +110,8 @@ async fn live_folders(client: &EtcdClient, prefix: &[u8]) -> Result<BTreeMap<Vec
             folders.insert(folder.to_vec(), client.list_page(folder, &[], 1).await?.count);
             after = after.max([folder, &[0xff; 16]].concat());
         }
-        if folders.len() >= MAX_FOLDERS {
+        let is_slow = page.count > MAX_RECOUNTED_KEYS && begun.elapsed() > FOLDER_SEARCH_TIMEOUT;
+        if folders.len() >= MAX_FOLDERS || is_slow {
             break;
         }
     }

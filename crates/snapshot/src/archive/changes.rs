@@ -214,6 +214,15 @@ impl ArchiveReader {
 
     /// Returns the newest changes that `filter` selects.
     pub async fn changes(&mut self, filter: &ChangeFilter) -> Result<ChangeList, AppError> {
+        self.list_changes(filter, false).await
+    }
+
+    /// Like [`Self::changes`], but only searches the revisions that the cluster's data lacks.
+    pub async fn discarded_changes(&mut self, filter: &ChangeFilter) -> Result<ChangeList, AppError> {
+        self.list_changes(filter, true).await
+    }
+
+    async fn list_changes(&mut self, filter: &ChangeFilter, only_discarded: bool) -> Result<ChangeList, AppError> {
         let history = self.listed_history(filter)?;
         let mut list = ChangeList { is_at_start: true, ..ChangeList::default() };
         let spans = self.catalog.graph.spans(&history);
@@ -221,11 +230,19 @@ impl ArchiveReader {
             let span = spans.iter().find(|span| span.end.timeline == *timeline);
             let last_kept = span.map_or(0, |span| if span.is_cut { span.end.revision } else { i64::MAX });
             let last_own = self.catalog.last_own_revision(&history, timeline).unwrap_or(i64::MAX);
+            let last_current = last_kept.min(last_own);
+
+            let first = if only_discarded { last_current.saturating_add(1) } else { 0 };
+            let revisions = first.max(*filter.revisions.start())..=*filter.revisions.end();
+            if only_discarded && revisions.is_empty() {
+                continue;
+            }
+
             let mut search = Search {
-                filter,
+                filter: &ChangeFilter { revisions, ..filter.clone() },
                 timeline,
                 found: Vec::new(),
-                last_current: last_kept.min(last_own),
+                last_current,
                 last_own,
                 next: *filter.revisions.end(),
                 is_complete: false,

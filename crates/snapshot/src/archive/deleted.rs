@@ -96,6 +96,8 @@ pub struct DeletedKeys {
     pub last_update: Option<(Vec<u8>, FoundChange)>,
     /// The result for [`SearchGoal::LastChange`].
     pub last_change: Option<FoundChange>,
+    /// For that goal, the searched revisions that have changed the key whose whole name is the filter's prefix.
+    pub named_key_revisions: Vec<i64>,
     /// The selected revisions, and the expiries directly around them.
     listed: Deletion,
     pub values: ValueSpool,
@@ -179,6 +181,7 @@ struct DeletionSearch<'a> {
     last_write: Option<FoundChange>,
     /// For that goal, the oldest write so far that has overwritten each key with a leased value.
     leasing: HashMap<KeyId, FoundChange>,
+    named_key_revisions: Vec<i64>,
     /// The number of keys that may still be looked up in the running datastore.
     live_keys_left: usize,
     values: ValueSpool,
@@ -267,6 +270,9 @@ impl DeletionSearch<'_> {
             let is_selected = is_selected(self.filter, &change);
             let is_deletion = is_selected && change.record.is_tombstone;
             self.namespace.visit(&change, time.ms, is_deletion && is_tracked && may_be_namespace);
+            if self.goal == SearchGoal::LastChange && change.record.key == self.filter.prefix {
+                self.named_key_revisions.push(revision);
+            }
             if is_deletion && is_in_range && time.is_late {
                 self.add_late(chunk, began_ms, revision, time.ms);
             }
@@ -485,6 +491,7 @@ impl DeletionSearch<'_> {
             selected: namespace.as_ref().map(|(_, whole)| *whole).or(selected),
             namespace: namespace.map(|(name, _)| name),
             timelines: self.timelines,
+            named_key_revisions: self.named_key_revisions,
             last_update: self.last_update,
             values: self.values,
             others,
@@ -537,6 +544,7 @@ impl ArchiveReader {
             last_update: None,
             last_write: None,
             leasing: HashMap::new(),
+            named_key_revisions: Vec::new(),
             live_keys_left: MAX_LIVE_KEYS,
             values: ValueSpool::create()?,
         };

@@ -3,6 +3,8 @@
 //! This is only a shortcut. It answers for a point on the timeline that the cluster is serving, and checks the cluster
 //! ID in every response. After any failure, including a compaction, the caller reads the archive instead.
 
+use std::collections::BTreeSet;
+
 use etcd_client::KeyValue;
 use quorate_base::datadir::DataDir;
 use quorate_base::faults;
@@ -12,6 +14,7 @@ use quorate_etcd::changes::ClusterHead;
 use quorate_etcd::client::{ClientError, EtcdClient};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::range_pages::{RangePage, RangePager};
 
 use crate::archive::spool::ValueSpool;
 
@@ -74,22 +77,68 @@ impl LiveHistory {
         Some(self.read(point, self.client.keys_at(keys, point.revision)).await?.pairs)
     }
 
-    /// Returns all keys from `first` up to `end` as they were at `point`, or `None` if any of them cannot be read.
-    pub async fn range_at(&self, point: &ArchivePoint, first: &[u8], end: &[u8]) -> Option<ValueSpool> {
+    /// Checks whether `point` is on the timeline that the datastore is serving.
+    #[must_use]
+    pub fn has_passed(&self, point: &ArchivePoint) -> bool {
+        has_passed(&self.timeline, &self.head, point)
+    }
+
+    /// Returns the number of keys from `first` up to `end`. etcd blocks writes while it counts them.
+    pub async fn count(&self, first: &[u8], end: &[u8]) -> Option<u64> {
+        Some(Box::pin(self.client.page_at(first.max(b"\0"), end, 0, 1)).await.ok()?.count)
+    }
+
+    /// Returns those of `keys` that existed at `point`, or `None` if any of them cannot be read.
+    pub async fn values_at(&self, point: &ArchivePoint, keys: &BTreeSet<Vec<u8>>) -> Option<ValueSpool> {
         let mut values = ValueSpool::create().ok()?;
-        let mut from = first.to_vec().max(vec![0]);
+        let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+        for batch in keys.chunks(KEYS_PER_REQUEST) {
+            let pairs = self.keys_at(point, batch).await?;
+            pairs.iter().try_for_each(|pair| values.push(point.revision, &as_change(pair))).ok()?;
+        }
+        values.finish().ok().map(|()| values)
+    }
+
+    /// Returns all keys from `first` up to `end` as they were at `point`, or `None` if any of them cannot be read.
+    /// `progress` receives the number of bytes so far.
+    pub async fn range_at(
+        &self,
+        point: &ArchivePoint,
+        first: &[u8],
+        end: &[u8],
+        progress: &mut (dyn FnMut(u64) + Send),
+    ) -> Option<ValueSpool> {
+        let mut values = ValueSpool::create().ok()?;
+        let mut pager = RangePager::new(first, end);
         let mut limit = MIN_PAGE_KEYS;
+        let mut total = 0;
         loop {
-            let page = self.read(point, self.client.page_at(&from, end, point.revision, limit)).await?;
-            let is_large = page.pairs.iter().map(|pair| pair.value().len()).sum::<usize>() > MAX_PAGE_BYTES;
-            limit = if is_large { limit / 2 } else { limit * 2 }.clamp(MIN_PAGE_KEYS, MAX_PAGE_KEYS);
-            page.pairs.iter().try_for_each(|pair| values.push(point.revision, &as_change(pair))).ok()?;
-            match page.pairs.last() {
-                Some(last) if page.has_more => from = [last.key(), b"\0"].concat(),
-                _ => return values.finish().ok().map(|()| values),
+            let PastKeys { pairs, count, .. } =
+                self.read(point, self.client.page_at(pager.start(), &pager.end(), point.revision, limit)).await?;
+            pairs.iter().try_for_each(|pair| values.push(point.revision, &as_change(pair))).ok()?;
+
+            let bytes = pairs.iter().map(|pair| pair.value().len()).sum::<usize>();
+            total += bytes as u64;
+            progress(total);
+
+            let page = range_page(&pairs, count);
+            if bytes > MAX_PAGE_BYTES {
+                limit = (limit / 2).max(MIN_PAGE_KEYS);
+            } else if page.partial.is_some() {
+                limit = (limit * 2).min(MAX_PAGE_KEYS);
+            }
+            if !pager.advance(page) {
+                return values.finish().ok().map(|()| values);
             }
         }
     }
+}
+
+/// Describes the response to a range request, whose range has `count` keys.
+#[must_use]
+pub fn range_page(pairs: &[KeyValue], count: u64) -> RangePage<'_> {
+    let ends = pairs.first().map(KeyValue::key).zip(pairs.last().map(KeyValue::key));
+    RangePage { partial: if count > pairs.len() as u64 { ends } else { None }, count }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Sums up what has changed in the current history since a revision.
+//! Finds out what has changed in the current history since a revision.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -7,14 +8,20 @@ use quorate_base::clock;
 use quorate_base::error::AppError;
 use quorate_base::text::plural;
 use quorate_plan::archive::prefixes::{PrefixCounts, PrefixSummary};
+use quorate_plan::archive::resolve::ArchivePoint;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::changes::ChangeFilter;
 use crate::archive::reader::ArchiveReader;
+use crate::archive::restore::ReplayProgress;
 use crate::archive::walk::{HistoryWalk, WalkStep};
 use crate::display::shortened_key;
 
 const MAX_PREFIXES: usize = 8;
+const MAX_FEW_SEGMENTS: usize = 100;
+const MAX_FEW_BYTES: u64 = 2 << 20;
+/// Opening a segment takes about as long as reading this many bytes.
+const MIN_SEGMENT_COST_BYTES: u64 = 16 << 10;
 
 /// The changes to clients' keys that a restore discards.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,6 +46,61 @@ impl fmt::Display for DiscardedChanges {
 }
 
 impl ArchiveReader {
+    /// Checks whether the revisions after `point` up to `last` are in so few local segments that reading them is
+    /// quicker than asking etcd about a prefix.
+    #[must_use]
+    pub fn has_few_changes(&self, point: &ArchivePoint, last: i64) -> bool {
+        let cover = self.index().cover(&point.timeline, point.revision + 1, last);
+        cover.missing.is_empty()
+            && cover.segments.len() <= MAX_FEW_SEGMENTS
+            && cover.segments.iter().all(|segment| segment.is_local)
+            && cover.segments.iter().map(|segment| segment.size).sum::<u64>() <= MAX_FEW_BYTES
+    }
+
+    /// Returns the keys that `is_selected` accepts, and that the revisions after `point` up to `last` have changed.
+    /// Returns `None` unless the segments of that timeline have every one of those revisions, can be read, and have at
+    /// most `max_bytes`.
+    pub async fn changed_keys(
+        &mut self,
+        point: &ArchivePoint,
+        last: i64,
+        is_selected: &(dyn Fn(&[u8]) -> bool + Sync),
+        max_bytes: u64,
+        progress: &mut ReplayProgress<'_>,
+    ) -> Option<BTreeSet<Vec<u8>>> {
+        let revisions = point.revision + 1..=last;
+        let filter = ChangeFilter { timeline: Some(point.timeline.clone()), revisions, ..ChangeFilter::default() };
+        let mut walk = HistoryWalk::new(self, &filter, None, None).ok()?;
+
+        let mut keys = BTreeSet::new();
+        let mut next = last;
+        let mut bytes = 0;
+        let mut cost = 0;
+        while next > point.revision {
+            match walk.next().await.ok()? {
+                Some(WalkStep::Changes(chunk)) if chunk.timeline == point.timeline => {
+                    for revision in chunk.revisions().filter(|one| one.revision > point.revision) {
+                        if revision.revision != next {
+                            return None;
+                        }
+                        next -= 1;
+
+                        let changed = revision.changes().map(|change| change.record.key);
+                        keys.extend(changed.filter(|key| is_selected(key)).map(<[u8]>::to_vec));
+                    }
+                }
+                Some(WalkStep::Upcoming(size)) if cost <= max_bytes => {
+                    bytes += size;
+                    cost += size.max(MIN_SEGMENT_COST_BYTES);
+                    progress(bytes, 0);
+                }
+                Some(WalkStep::Base) => {}
+                _ => return None,
+            }
+        }
+        Some(keys)
+    }
+
     /// Counts the changes after `revision`, for at most about `timeout`. It only reads segments.
     pub async fn changes_after(&mut self, revision: i64, timeout: Duration) -> Result<DiscardedChanges, AppError> {
         let filter = ChangeFilter::default();

@@ -128,8 +128,8 @@ async fn nothing_found(
     }
 
     let earlier = start.and_then(|gap| reader.catalog.graph.history(&gap.timeline).past.get(1).cloned());
-    let newest = reader.changes(&ChangeFilter { limit: 1, ..filter.clone() }).await.ok();
-    let discarded = newest.and_then(|list| list.revisions.into_iter().find(|change| change.is_discarded));
+    let newest = reader.discarded_changes(&ChangeFilter { limit: 1, ..filter.clone() }).await.ok();
+    let discarded = newest.and_then(|list| list.revisions.into_iter().next());
     let earlier = discarded.map(|change| change.point.timeline).or(earlier).map(|timeline| {
         let search = request.command(&format!(" --until=latest:{timeline} --dry-run"));
         format!(

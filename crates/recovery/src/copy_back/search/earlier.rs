@@ -1,5 +1,7 @@
 //! Reads the selected keys as they were at an earlier point, from the cheapest source that has them.
 
+use std::collections::BTreeSet;
+
 use quorate_base::error::AppError;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_snapshot::archive::base::ArchivedState;
@@ -24,16 +26,22 @@ impl EarlierState {
         archive: &mut OpenArchive,
         point: &ArchivePoint,
         selection: &KeySelection,
+        changed: Option<&BTreeSet<Vec<u8>>>,
         progress: &mut ReplayProgress<'_>,
     ) -> Result<Self, AppError> {
         let mut options = archive.options.clone();
         // The checks for a namespace also need the owners of its objects, which can be anywhere.
         if selection.namespaces.is_empty() {
             let (first, end) = selection.range();
-            if let Some(datastore) = &archive.datastore
-                && let Some(values) = datastore.range_at(point, first, &end).await
-            {
-                return Ok(Self::Live(values));
+            if let Some(datastore) = &archive.datastore {
+                if let Some(changed) = changed
+                    && let Some(values) = datastore.values_at(point, changed).await
+                {
+                    return Ok(Self::Live(values));
+                }
+                if let Some(values) = datastore.range_at(point, first, &end, &mut |bytes| progress(bytes, 0)).await {
+                    return Ok(Self::Live(values));
+                }
             }
             options = ReplayOptions { prefix: first.to_vec(), ..options };
         }
@@ -48,11 +56,18 @@ impl EarlierState {
         has_revision.then_some(Self::Archived(ArchivedState { file, revision: Some(revision) }))
     }
 
-    pub(super) fn list(&self, selection: &KeySelection, detail: ValueDetail) -> Result<SelectedKeys, AppError> {
+    /// Lists the keys of `selection`. If the keys that have `changed` are known, it leaves out the others.
+    pub(super) fn list(
+        &self,
+        selection: &KeySelection,
+        changed: Option<&BTreeSet<Vec<u8>>>,
+        detail: ValueDetail,
+    ) -> Result<SelectedKeys, AppError> {
+        let is_listed = |key: &[u8]| selection.contains(key) && changed.is_none_or(|keys| keys.contains(key));
         let listed = match self {
-            Self::Live(values) => values.keys(|key, _| selection.contains(key), detail),
+            Self::Live(values) => values.keys(|key, _| is_listed(key), detail),
             Self::Archived(ArchivedState { file, revision }) => {
-                browse::list_matching(file, |key| selection.contains(key), *revision, detail)
+                browse::list_matching(file, is_listed, *revision, detail)
             }
         };
         listed.map_err(browse_error(self.values().path()))

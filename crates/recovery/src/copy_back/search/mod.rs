@@ -3,6 +3,7 @@
 //! Start at `request::RepairRequest`. `deletion` finds deleted keys in the archive, or `snapshots` if the archive is
 //! off. `target` finds the moment that a revert returns to, and `earlier` reads the keys of that moment.
 
+mod changed;
 pub mod deletion;
 pub mod earlier;
 pub mod period;

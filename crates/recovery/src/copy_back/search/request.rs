@@ -97,7 +97,7 @@ pub fn selection_arguments(prefix: &[u8], namespace: Option<&str>) -> String {
 pub enum KeyMatch {
     Key,
     Prefix,
-    /// It is a key if such a key exists, or is in the archive.
+    /// No such key exists. It is still a key if such a key has been deleted recently.
     Undecided,
 }
 

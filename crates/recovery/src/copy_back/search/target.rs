@@ -25,6 +25,7 @@ use quorate_snapshot::archive::restore::ReplayHistory;
 use quorate_snapshot::browse::ValueDetail;
 use quorate_snapshot::display::{escape_key, shortened_key};
 
+use super::changed;
 use super::earlier::EarlierState;
 use super::request::{ArchiveGapError, KeyMatch, OpenArchive, RepairRequest};
 use crate::copy_back::deletion_check;
@@ -32,6 +33,9 @@ use crate::copy_back::namespaces::SelectedKeys;
 use crate::copy_back::plan::RepairPlan;
 use crate::copy_back::selection::KeySelection;
 use crate::copy_back::writer::KeyWriter;
+
+/// Proving that no key has ever had a name would take the whole archive, so the search for a deleted key is limited.
+const DELETED_KEY_SEARCH_MS: u64 = 3_600_000;
 
 /// What to revert, as the operator has typed it.
 #[derive(Clone, Debug)]
@@ -86,6 +90,8 @@ pub struct RevertTarget {
     pub head: Timeline,
     /// True if the archive is known to have changes to the selected keys after `point`.
     has_later_changes: bool,
+    /// The only selected keys that the plan has to compare, if they are known.
+    changed: Option<BTreeSet<Vec<u8>>>,
     pub notes: Vec<String>,
 }
 
@@ -100,7 +106,7 @@ impl RevertTarget {
     ) -> Result<(RepairPlan, String), AppError> {
         let selection = args.selection(request);
         let named = KeySelection { excepted: BTreeSet::new(), ..selection.clone() };
-        let mut earlier = self.state.list(&named, ValueDetail::Digest)?;
+        let mut earlier = self.state.list(&named, self.changed.as_ref(), ValueDetail::Digest)?;
 
         if let EarlierState::Archived(ArchivedState { file, revision }) = &self.state {
             let notes = deletion_check::check(file, file, &earlier, writer, &named, *revision);
@@ -110,7 +116,10 @@ impl RevertTarget {
 
         let until = self.until.as_ref().map(|(_, keys)| keys);
         let had_keys = !earlier.is_empty() || until.is_some_and(|keys| keys.keys().any(|key| named.contains(key)));
-        if args.may_be_key && earlier.len() > 1 && earlier.contains_key(&request.scope.prefix) {
+        if args.may_be_key
+            && earlier.contains_key(&request.scope.prefix)
+            && (earlier.len() > 1 || (args.to.is_some() && self.count_untouched(request, writer)? > 0))
+        {
             self.notes
                 .push("with --to, longer keys are selected too. To revert only the named key, add --exact".into());
         }
@@ -122,13 +131,15 @@ impl RevertTarget {
             }
         }
 
-        let flags = self.flags_until(args, &writer.head(&request.scope.prefix)?);
+        // The changed keys are only known up to the revision at which the command began.
+        let planned = if self.changed.is_some() { request.live.clone() } else { writer.head(&request.scope.prefix)? };
+        let flags = self.flags_until(args, &planned);
         let policy = if args.delete_created { RepairPolicy::RevertAndDelete } else { RepairPolicy::Revert };
-        let plan = RepairPlan::new(policy, &selection, earlier, until, writer)?;
+        let plan = RepairPlan::of_changed(policy, &selection, self.changed.as_ref(), earlier, until, writer)?;
 
         // Keys that were created and deleted since are not a typo, and a revert that has deleted them can be repeated.
         let has_keys = !(plan.surplus.is_empty() && plan.kept_created.is_empty() && plan.leased.is_empty());
-        if !had_keys && !has_keys && !self.has_later_changes {
+        if !had_keys && !has_keys && !self.has_later_changes && self.count_untouched(request, writer)? == 0 {
             let keys = request.scope.describe();
             let revision = self.point.revision;
             if args.is_exact {
@@ -142,6 +153,12 @@ impl RevertTarget {
         }
 
         Ok((plan, flags))
+    }
+
+    /// Returns the number of selected keys that exist, and that the plan has not compared because nothing changed them.
+    /// etcd has to count all selected keys for this.
+    pub fn count_untouched(&self, request: &RepairRequest<'_>, writer: &mut KeyWriter<'_>) -> Result<usize, AppError> {
+        self.changed.as_ref().map_or(Ok(0), |keys| changed::count_untouched(&request.scope.prefix, keys, writer))
     }
 
     /// Returns what follows a revision of the running cluster in `--to` and `--until`.
@@ -213,12 +230,18 @@ struct FoundPoint {
     notes: Vec<String>,
 }
 
+/// Finds the point before the last change. If the argument may be a key or a prefix, it is a key if that change
+/// has affected it, or an earlier change within `DELETED_KEY_SEARCH_MS`.
 async fn before_last_change(
-    request: &RepairRequest<'_>,
+    request: &mut RepairRequest<'_>,
     args: &RevertOptions<'_>,
     archive: &mut OpenArchive,
 ) -> Result<FoundPoint, AppError> {
     let OpenArchive { reader, datastore, options, .. } = archive;
+    let is_undecided = request.matching == KeyMatch::Undecided;
+    if is_undecided {
+        request.matching = KeyMatch::Prefix;
+    }
     let KeySelection { is_exact, excepted, .. } = args.selection(request);
     let filter = ChangeFilter { is_exact, excepted, ..request.scope.filter() };
 
@@ -233,7 +256,7 @@ async fn before_last_change(
 
     let is_searched = found.last_change.is_none() && reader.unusable_files().is_none();
     let start = found.gaps.pop_if(|gap| gap.kind == GapKind::Start && is_searched);
-    let notes = request.check_gaps(reader, &found.gaps, &filter).await?;
+    let mut notes = request.check_gaps(reader, &found.gaps, &filter).await?;
 
     let Some(FoundChange { point: last, time }) = found.last_change else {
         if let Some(gap) = start
@@ -245,6 +268,21 @@ async fn before_last_change(
             TargetError::NoChange { keys: request.scope.describe(), advice: request.spelling_advice("") }.into()
         );
     };
+
+    if is_undecided && found.named_key_revisions.contains(&last.revision) {
+        request.matching = KeyMatch::Key;
+    } else if is_undecided {
+        let times = time.ms.saturating_sub(DELETED_KEY_SEARCH_MS)..=u64::MAX;
+        if reader.changes(&ChangeFilter { is_exact: true, times, limit: 0, ..filter }).await?.has_more {
+            request.matching = KeyMatch::Key;
+            return Box::pin(before_last_change(request, args, archive)).await;
+        }
+
+        let key = shortened_key(&request.scope.prefix);
+        notes.push(format!(
+            "no key is named {key}, so it is used as a prefix. If such a key was deleted earlier, add --exact"
+        ));
+    }
 
     let ArchivePoint { timeline, revision } = last;
     let description = format!(
@@ -352,11 +390,6 @@ async fn at_moment(
 
 async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Result<RevertTarget, AppError> {
     let mut archive = request.open().await?;
-    if request.matching == KeyMatch::Undecided {
-        let changes =
-            archive.reader.changes(&ChangeFilter { is_exact: true, limit: 0, ..request.scope.filter() }).await?;
-        request.matching = if changes.has_more { KeyMatch::Key } else { KeyMatch::Prefix };
-    }
 
     let with_start = |to: &str| args.flags_between(to, args.until);
     let FoundPoint { point, mut description, mut notes } = match args.to {
@@ -379,19 +412,35 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
     let mut progress = request.frontend.show_progress("reading the earlier values");
     let head = archive.reader.select(None, "the archive").map_or_else(|_| point.timeline.clone(), |found| found.head);
     let selection = KeySelection { excepted: BTreeSet::new(), ..args.selection(request) };
-    let mut open_state =
-        async |point: &ArchivePoint| Box::pin(EarlierState::open(&mut archive, point, &selection, &mut progress)).await;
+
+    // The current timeline can have lower revisions than a timeline that it has replaced.
+    if end
+        .as_ref()
+        .is_some_and(|end| end.revision <= point.revision && (end.timeline != head || point.timeline == head))
+    {
+        return Err(TargetError::EmptyPeriod.into());
+    }
+
+    let last = end.clone().unwrap_or_else(|| ArchivePoint { revision: request.live.revision, ..point.clone() });
+    let mut changed = Box::pin(changed::find(&mut archive, &selection, &point, &last, &mut progress)).await;
+    // Only a full comparison can tell a typo from keys that have been deleted after the period.
+    changed.take_if(|keys| keys.is_empty() && end.is_some());
+    let has_changed_keys = changed.as_ref().map(|keys| !keys.is_empty());
+    if let Some(changed) = &mut changed {
+        // The plan also checks whether the keys exist that the operator has typed.
+        let typed = args.except.iter().copied().chain(args.may_be_key.then_some(request.scope.prefix.as_slice()));
+        changed.extend(typed.filter(|key| selection.contains(key)).map(<[u8]>::to_vec));
+    }
+
+    let mut open_state = async |point: &ArchivePoint| {
+        Box::pin(EarlierState::open(&mut archive, point, &selection, changed.as_ref(), &mut progress)).await
+    };
 
     let mut state = None;
     let mut until = None;
     if let Some(end) = end {
-        // The current timeline can have lower revisions than a timeline that it has replaced.
-        if end.revision <= point.revision && (end.timeline != head || point.timeline == head) {
-            return Err(TargetError::EmptyPeriod.into());
-        }
-
         let later = open_state(&end).await?;
-        until = Some((end.clone(), later.list(&selection, ValueDetail::Length)?));
+        until = Some((end.clone(), later.list(&selection, changed.as_ref(), ValueDetail::Length)?));
         if args.to.is_some() {
             description = format!("{description}, for the keys that were changed up to revision {}", end.revision);
         } else {
@@ -402,14 +451,15 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
 
     let reader = &mut archive.reader;
     notes.extend(reader.notes());
-    let mut has_later_changes = args.to.is_none();
-    if args.delete_created && !has_later_changes {
+    let mut has_later_changes =
+        args.to.is_none() || (has_changed_keys == Some(true) && (args.delete_created || until.is_some()));
+    if args.delete_created && !has_later_changes && has_changed_keys.is_none() {
         let later =
             ChangeFilter { revisions: point.revision + 1..=request.live.revision, limit: 1, ..request.scope.filter() };
         has_later_changes = reader.changes(&later).await.is_ok_and(|list| !list.revisions.is_empty());
     }
 
-    Ok(RevertTarget { point, state, until, description, head, has_later_changes, notes })
+    Ok(RevertTarget { point, state, until, description, head, has_later_changes, changed, notes })
 }
 
 /// Finds the earlier data. `is_archiving` says whether a running server records the archive.

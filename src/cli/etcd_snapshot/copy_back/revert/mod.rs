@@ -64,6 +64,8 @@ struct Revert {
     /// The values, if the operator has asked for them.
     values: Vec<PlannedKey>,
     summary: CopyBackSummary,
+    /// The number of keys that have their earlier value, but are not in the plan. Only the JSON output counts them.
+    untouched: usize,
     /// The command that undoes the revert, once it may have changed something.
     undo: Option<String>,
     /// The keys that other clients have changed during the revert, and that `undo` leaves out.
@@ -82,7 +84,9 @@ impl Revert {
         let (plan, flags) = target.plan(request, &args.options(), writer)?;
         let summary = CopyBackSummary { dry_run: args.flags.dry_run, ..plan.summary() };
         let values = args.flags.values(&plan, target.state.values(), writer)?;
-        Ok(Self { target, plan, values, summary, undo: None, undo_conflicts: BTreeSet::new(), flags })
+        let is_counted = args.flags.output != OutputFormat::Table && target.until.is_none();
+        let untouched = if is_counted { target.count_untouched(request, writer)? } else { 0 };
+        Ok(Self { target, plan, values, summary, untouched, undo: None, undo_conflicts: BTreeSet::new(), flags })
     }
 
     /// Describes the result if no key is written.
@@ -161,7 +165,7 @@ impl Revert {
             copy_back: KeyItems(self.recreated()),
             delete: KeyItems(plan.surplus.keys()),
             reverted: self.reverted(),
-            unchanged: plan.existing.len(),
+            unchanged: plan.existing.len() + self.untouched,
             skipped_created: KeyItems(plan.kept_created.iter()),
             skipped_leased: KeyItems(plan.leased.iter()),
             skipped_changed: KeyItems(plan.conflicts.iter().chain(&summary.changed)),
