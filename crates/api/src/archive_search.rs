@@ -33,6 +33,9 @@ pub struct ChangeQuery {
     pub to_ms: Option<u64>,
     /// Of the revisions at exactly `to_ms`, selects only those below this revision. It continues a previous list.
     pub below_revision: Option<i64>,
+    /// If this is not empty, the response only has the changes of these revisions that are found within a second.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub revisions: Vec<i64>,
 }
 
 /// The response to `POST /v1/archive/search`.

@@ -202,6 +202,9 @@ pub struct RecoveryReport {
     pub keys: Option<u64>,
     /// The number of members before the operation.
     pub members_before: usize,
+    /// The number of servers that the restored data names. The members of a moment come from its base, which is older.
+    #[serde(skip)]
+    pub source_servers: usize,
     pub cleared_alarms: Vec<String>,
     /// The leases and keys that the restore dropped.
     pub dropped: DroppedLeases,

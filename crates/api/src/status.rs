@@ -19,6 +19,7 @@ use quorate_plan::doubt::{AgreedPoint, CompactionHash, DoubtMark};
 use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::incident::{Incident, ServerEvidence};
 use quorate_plan::member_faults::MemberFaults;
+use quorate_plan::server_setup::ServerSetup;
 use quorate_plan::space::outlook::SpaceOutlook;
 use quorate_snapshot::manifest::{EncryptionKey, ManifestEncryption};
 use serde::{Deserialize, Serialize};
@@ -104,6 +105,9 @@ pub struct ServerStatus {
     /// This server's last check of the bucket. Only the response for the other servers has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket_check: Option<BucketCheck>,
+    /// The settings that should be the same on all servers. Only `/v1/status/own` includes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub setup: Option<ServerSetup>,
     /// The faults of the local member. Only the response for the other servers has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member_faults: Option<MemberFaults>,
@@ -249,6 +253,10 @@ pub struct PolledStatus {
     pub archive: Option<ArchiveStatus>,
     #[serde(default)]
     pub bucket_check: Option<BucketCheck>,
+    #[serde(default)]
+    pub setup: Option<ServerSetup>,
+    #[serde(default)]
+    pub at_risk: Option<DataAtRisk>,
     #[serde(default)]
     pub member_faults: MemberFaults,
     #[serde(default)]

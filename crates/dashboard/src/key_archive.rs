@@ -31,9 +31,13 @@ async fn search(
     tokio::time::timeout(timeout, found).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-/// Returns the newest archived changes to `key`.
-pub async fn changes_of(dashboard: &DashboardContext, key: &str) -> Vec<ListedRevision> {
-    let changes = Some(ChangeQuery { prefix: key.to_owned(), ..ChangeQuery::default() });
+/// Returns the archived changes to `key` in these revisions.
+pub async fn changes_of(dashboard: &DashboardContext, key: &str, revisions: Vec<i64>) -> Vec<ListedRevision> {
+    if revisions.is_empty() {
+        return Vec::new();
+    }
+
+    let changes = Some(ChangeQuery { prefix: key.to_owned(), revisions, ..ChangeQuery::default() });
     search(dashboard, ArchiveSearchRequest { changes, ..Default::default() }, TIMES_TIMEOUT).await.changes
 }
 

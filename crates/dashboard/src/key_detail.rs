@@ -83,8 +83,11 @@ pub async fn page(
         shown.with.source.clone_from(&other.from.source);
     }
 
-    let (suggestions, archived) =
-        tokio::join!(key_source::render_suggestions(&dashboard), key_archive::changes_of(&dashboard, &shown.key));
+    let revisions = found.iter().flat_map(|found| &found.changes).map(|change| change.revision).collect();
+    let (suggestions, archived) = tokio::join!(
+        key_source::render_suggestions(&dashboard),
+        key_archive::changes_of(&dashboard, &shown.key, revisions)
+    );
     let last_revision = |found: &KeyHistoryResponse| found.revision.min(before.unwrap_or(i64::MAX).saturating_sub(1));
     shown.archived = archived;
 

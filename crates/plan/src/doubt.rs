@@ -192,7 +192,7 @@ pub fn refill(
 
     let mut segments: Vec<StoredSegment> = local.segments_of(timeline).filter(is_missing).cloned().collect();
     segments.sort_by_key(|one| std::cmp::Reverse(one.name.last));
-    MissingFiles { segments, base }
+    MissingFiles { segments, base, has_older_base: false }
 }
 
 #[cfg(test)]

@@ -82,6 +82,7 @@ pub mod revision;
 pub mod rolling;
 pub mod roster;
 pub mod schedule;
+pub mod server_setup;
 pub mod snapshot_name;
 pub mod snapshot_owner;
 pub mod snapshot_select;

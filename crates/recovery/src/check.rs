@@ -128,6 +128,7 @@ impl RecoveryOperation<'_> {
 
         let revision = snapshot.as_deref().map_or(0, revision_of);
         if let Some(snapshot) = &snapshot {
+            report.source_servers = snapshot.values().await?.servers.len();
             report.notes.extend(self.check_survivors(snapshot, revision, &identity).await?);
         }
         let bump = self.revision_bump(kind, revision, &mut report.notes)?;

@@ -122,12 +122,8 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         facts.rollback.clone_from(&state.snapshots.outlook.lock().rollback);
     }
 
-    let mut archive = state.snapshots.archive.facts(&state.snapshots.settings());
+    let archive = state.snapshots.archive.facts(&state.snapshots.settings());
     let history_conflicts = state.snapshots.timelines.borrow().conflicts.clone();
-    // The bucket is expected to grow while a move pauses its pruning.
-    if state.snapshots.timelines.borrow().move_warning.is_some() {
-        archive.bucket_bytes = 0;
-    }
 
     let expired_ca = if is_external { None } else { expired_ca(state) };
 

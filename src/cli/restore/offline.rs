@@ -179,7 +179,7 @@ fn damage_note(context: &RestoreContext<'_>, why: &str) -> String {
 /// configuration with which the restore has run.
 fn growth_advice(context: &RestoreContext<'_>, config: &Config, report: &RecoveryReport) -> Option<String> {
     let is_new = context.access.is_bucket_only && !context.args.copy && !context.found.situation.has_peers;
-    if !is_new || !report.datastore.is_etcd() || report.members_before < 2 {
+    if !is_new || !report.datastore.is_etcd() || report.members_before.max(report.source_servers) < 2 {
         return None;
     }
     let settings = if config.servers.is_empty() {

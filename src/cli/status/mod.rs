@@ -170,7 +170,10 @@ mod tests {
         |o| o.archive.local = Some(ArchiveDelay { seconds: 600, failure: None }),
         |o| o.archive.base = Some(ArchiveDelay { seconds: 600, failure: None }),
         |o| o.archive.bucket = Some(ArchiveDelay { seconds: 600, failure: None }),
-        |o| o.archive.low_disk = Some(("/d".into(), ArchiveDisk { free: 1, reserve: 2, has_refused_write: false })),
+        |o| {
+            o.archive.low_disk =
+                Some(("/d".into(), ArchiveDisk { free: 1, reserve: 2, free_inodes: None, has_refused_write: false }));
+        },
         |o| o.archive.local_prune_failure = Some(ErrorReport::of(&quorate_base::job::WorkerPanicked)),
         |o| o.archive.bucket_prune_failure = Some(ErrorReport::of(&quorate_base::job::WorkerPanicked)),
         |o| (o.storage.database, o.storage.log) = (FilePresence::Missing, FilePresence::Missing),

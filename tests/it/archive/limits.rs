@@ -8,7 +8,7 @@ use super::{archive_dir, archiving, flush, get, json, put, segments, start_archi
 use crate::kit::{Etcd, FaultHold, Mount, Node, eventually};
 
 /// Returns about 100 KB of text that compresses to no less than half.
-fn noise(seed: u64) -> String {
+pub(super) fn noise(seed: u64) -> String {
     (0..6400)
         .fold((seed, String::new()), |(state, mut text), _| {
             let next = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

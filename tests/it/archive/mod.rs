@@ -11,6 +11,7 @@ mod history;
 mod limits;
 mod long_running;
 pub mod moves;
+mod old_and_busy;
 mod recording;
 mod restore;
 mod rotation;

@@ -27,6 +27,7 @@ pub mod kubernetes;
 mod members;
 pub mod network;
 mod node;
+pub mod old_cluster;
 pub mod past;
 pub mod plain;
 mod ports;

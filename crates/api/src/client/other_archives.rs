@@ -48,6 +48,7 @@ fn change_query(filter: &ChangeFilter) -> ChangeQuery {
         from_ms: Some(*filter.times.start()),
         to_ms: Some(*filter.times.end()),
         below_revision: None,
+        revisions: Vec::new(),
     }
 }
 

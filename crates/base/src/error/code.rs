@@ -199,8 +199,10 @@ codes! {
         with `--new-cluster`.";
     SettingsDiffer "cluster-settings-differ" Usage
         "A setting on the joining server differs from the cluster's setting. etcd is unstable if its members use \
-        different values.",
-        "Change the setting on the joining server to the value in the message.";
+        different values. As a warning, it means that the servers send their backups to different places, or that only \
+        some of them have URLs for clients without a certificate.",
+        "Change the setting on the joining server to the value in the message. After a warning, give all servers the \
+        same settings.";
     EtcdVersionsDiffer "etcd-versions-differ" Refused
         "The joining server's etcd version is incompatible with the cluster. Usually it is older, or more than one \
         minor version newer.",
@@ -776,13 +778,13 @@ codes! {
         "Fix the cause that the message reports. The server keeps retrying.";
     ArchiveDiskLow "archive-disk-low" Failed
         "The disk of the snapshot directory has less than 64 MiB free beyond the reserve that the archive leaves for \
-         etcd, which is 256 MiB plus the size of the database. At the reserve, recording pauses, and the oldest \
-         changes are deleted if that lets it continue.",
+         etcd, which is 256 MiB plus the size of the database. It is also reported below 4,000 free inodes, of which \
+         2,000 are reserved. At the reserve, recording pauses, and the oldest changes are deleted if that lets it \
+         continue.",
         "Free up space on that disk, or move `etcd-snapshot-dir` to a larger disk.";
     ArchiveNotPruned "archive-not-pruned" Failed
         "Old snapshots or changes could not be deleted on disk or in S3, so the backups grow and keep deleted keys. \
-         It is also reported if the changes in S3 exceed twice `etcd-archive-max-size`. As a warning, it means that a \
-         move to other machines has paused pruning for seven days.",
+         As a warning, it means that a move to other machines has paused pruning for seven days.",
         "Fix the cause that the message reports. The server keeps retrying. After a move, wait, or run \
          `quorate backups confirm`.";
     BackupsAtRisk "backups-at-risk" Failed

@@ -642,7 +642,7 @@ pub const ETCD_ARCHIVE_MAX_SIZE: OptionSpec = live(spec(
     "etcd-archive-max-size",
     OptionKind::Bytes,
     "2GiB",
-    "Maximum size of the archive on this server, not counting its newest base snapshot.",
+    "Maximum size of the archive on this server, not counting its two newest base snapshots.",
 ));
 
 pub const ETCD_S3_ARCHIVE: OptionSpec = live(with_default_note(

@@ -56,6 +56,7 @@ impl TimelineQuery {
             from_ms: self.from_ms,
             to_ms: self.older_than.map(|older| older.time_ms).or(self.to_ms),
             below_revision: self.older_than.map(|older| older.revision),
+            revisions: Vec::new(),
         };
         ArchiveSearchRequest { last_deletion: None, moment: self.at.clone(), changes: Some(changes) }
     }

@@ -44,6 +44,22 @@ pub(crate) fn any_index() -> impl Strategy<Value = ArchiveIndex> {
     parts.prop_map(|(bases, segments)| index(&bases, &segments))
 }
 
+/// The factor by which [`any_slow_index`] stretches the times.
+pub(crate) const SLOWDOWN: u64 = 200;
+
+/// Returns a sorted index that spans several hours, so that its outline has several entries.
+pub(crate) fn any_slow_index() -> impl Strategy<Value = ArchiveIndex> {
+    any_index().prop_map(|mut index| {
+        index.segments.sort_by(|one, other| one.name.cmp(&other.name));
+        index.segments.dedup();
+        for StoredSegment { name, .. } in &mut index.segments {
+            (name.first_ms, name.last_ms) = (name.first_ms * SLOWDOWN, name.last_ms * SLOWDOWN);
+        }
+        index.bases.iter_mut().for_each(|base| base.created_ms *= SLOWDOWN);
+        index
+    })
+}
+
 /// Checks, one revision at a time, whether some base can be replayed up to `revision`.
 pub(crate) fn is_restorable(index: &ArchiveIndex, revision: i64) -> bool {
     let is_stored = |revision| index.segments.iter().any(|segment| segment.name.contains(revision));

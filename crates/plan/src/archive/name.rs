@@ -90,6 +90,11 @@ pub struct SegmentName {
     pub is_encrypted: bool,
 }
 
+/// Parses a number that has neither a sign nor leading zeros, so that each segment has only one name.
+fn canonical_number(text: &str) -> Option<u64> {
+    if text == "0" || text.starts_with(|first: char| ('1'..='9').contains(&first)) { text.parse().ok() } else { None }
+}
+
 impl SegmentName {
     /// Returns the name of a segment that starts at the revision `first`, and has no revisions yet.
     #[must_use]
@@ -124,23 +129,41 @@ impl SegmentName {
     #[must_use]
     pub fn parse(path: &str) -> Option<Self> {
         let (timeline, file) = path.split_once('/')?;
+        Self::parse_file(&timeline.parse().ok()?, file)
+    }
+
+    /// Parses the name of a file in the directory of `timeline`. Returns `None` unless it is a segment.
+    #[must_use]
+    pub fn parse_file(timeline: &Timeline, file: &str) -> Option<Self> {
         let inner = file.strip_suffix(ENCRYPTED_EXTENSION);
         let (fields, tag) = inner.unwrap_or(file).strip_suffix(SEGMENT_EXTENSION)?.rsplit_once('.')?;
-        let mut parts = fields.splitn(5, '-');
+        let mut parts = fields.splitn(5, '-').skip(1);
         let name = Self {
-            timeline: timeline.parse().ok()?,
-            last: parts.next()?.parse().ok()?,
-            first: parts.next()?.parse().ok()?,
-            first_ms: parts.next()?.parse().ok()?,
-            last_ms: parts.next()?.parse().ok()?,
+            timeline: timeline.clone(),
+            last: Self::last_revision_in(file)?,
+            first: canonical_number(parts.next()?)?.try_into().ok()?,
+            first_ms: canonical_number(parts.next()?)?,
+            last_ms: canonical_number(parts.next()?)?,
             writer: parts.next()?.to_owned(),
             tag: tag.to_owned(),
             is_encrypted: inner.is_some(),
         };
+
         let mut bytes = name.writer.bytes().chain(tag.bytes());
         let is_plain = bytes.all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
         let is_ordered = 1 <= name.first && name.first <= name.last && name.last <= MAX_REVISION;
-        (is_plain && is_ordered && name.first_ms <= name.last_ms && name.path() == path).then_some(name)
+        (is_plain && is_ordered && name.first_ms <= name.last_ms).then_some(name)
+    }
+
+    /// Returns the last revision of the segment that `file` may be the name of, without parsing the rest.
+    #[must_use]
+    pub fn last_revision_in(file: &str) -> Option<i64> {
+        let (digits, _) = file.split_once('-')?;
+        if digits.len() == 19 && digits.starts_with(|first: char| first.is_ascii_digit()) {
+            digits.parse().ok()
+        } else {
+            None
+        }
     }
 
     #[must_use]

@@ -4,7 +4,7 @@
 //! does not name a file, and must never be read or deleted.
 
 use crate::archive::clock::CLOCK_TOLERANCE_MS;
-use crate::archive::index::StoredSegment;
+use crate::archive::index::{ArchiveIndex, StoredSegment};
 use crate::archive::name::SegmentName;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -40,13 +40,62 @@ pub fn add_to_outline(outline: &mut Vec<StoredSegment>, segment: StoredSegment) 
     }
 }
 
+/// The outline of an index, which remembers the segments that each entry stands for. It lets a server decide about its
+/// newest segment without going through a week of them.
+#[derive(Clone, Debug, Default)]
+pub struct IndexOutline {
+    entries: Vec<StoredSegment>,
+    /// The number of segments that each entry stands for.
+    lengths: Vec<usize>,
+}
+
+impl IndexOutline {
+    /// Outlines `index`. The result is only short if the segments are sorted by name.
+    #[must_use]
+    pub fn of(index: &ArchiveIndex) -> Self {
+        let mut outline = Self::default();
+        index.segments.iter().for_each(|segment| outline.push(segment));
+        outline
+    }
+
+    /// Accounts for a segment that has been appended to the index.
+    pub fn push(&mut self, segment: &StoredSegment) {
+        add_to_outline(&mut self.entries, segment.clone());
+        self.lengths.resize(self.entries.len(), 0);
+        if let Some(length) = self.lengths.last_mut() {
+            *length += 1;
+        }
+    }
+
+    /// Returns each entry with its segments in `index`, which must be the index that was outlined.
+    pub fn parts<'a>(
+        &'a self,
+        index: &'a ArchiveIndex,
+    ) -> impl Iterator<Item = (&'a StoredSegment, &'a [StoredSegment])> {
+        let mut rest = index.segments.as_slice();
+        self.entries.iter().zip(&self.lengths).map(move |(entry, length)| {
+            let (part, later) = rest.split_at((*length).min(rest.len()));
+            rest = later;
+            (entry, part)
+        })
+    }
+
+    /// Returns `index` with entries in place of its segments, except for the entries that `is_detailed` accepts.
+    pub fn condense(&self, index: &ArchiveIndex, mut is_detailed: impl FnMut(&SegmentName) -> bool) -> ArchiveIndex {
+        let mut segments = Vec::new();
+        for (entry, part) in self.parts(index) {
+            segments.extend_from_slice(if is_detailed(&entry.name) { part } else { std::slice::from_ref(entry) });
+        }
+        ArchiveIndex { segments, bases: index.bases.clone() }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
     use crate::archive::fixtures::{any_index, index};
-    use crate::archive::index::ArchiveIndex;
 
     fn outline_of(index: &ArchiveIndex) -> ArchiveIndex {
         let (mut sorted, mut segments) = (index.segments.clone(), Vec::new());
@@ -66,6 +115,11 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn an_outline_can_be_expanded_again(index in crate::archive::fixtures::any_slow_index()) {
+            prop_assert_eq!(IndexOutline::of(&index).condense(&index, |_| true), index);
+        }
+
         #[test]
         fn an_outline_has_the_same_windows_and_size(index in any_index()) {
             let outline = outline_of(&index);

@@ -4,23 +4,41 @@
 //! retention period can be restored. It never relies on ordinary snapshots, which have their own retention. Only the
 //! size limit and [`space`](super::space) can remove more.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use crate::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
 use crate::archive::name::Timeline;
+use crate::archive::outline::IndexOutline;
 
 /// The disk space that even the smallest segment takes up, in bytes.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 /// The number of files that any size limit allows.
 const MIN_FILE_LIMIT: u64 = 100_000;
+/// The number of bases that do not count towards the size limit. With only the newest base, each new base of a large
+/// database would remove all moments before it.
+const EXEMPT_BASES: usize = 2;
+/// Pruning is overdue if a file is still there this long after its retention has ended.
+const OVERDUE_MS: u64 = 24 * 3_600_000;
 
 /// How much of the archive a store keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArchiveLimits {
     pub retention_ms: u64,
-    /// The maximum size in bytes. The newest base does not count, because the database determines its size. It also
-    /// limits the number of files, which would otherwise fill the disk with partly used blocks.
+    /// The maximum size in bytes. The two newest bases do not count, because the database determines their size. It
+    /// also limits the number of files, which would otherwise fill the disk with partly used blocks.
     pub max_bytes: u64,
+}
+
+impl ArchiveLimits {
+    /// Checks whether `index` may have more files than the size limit allows.
+    #[must_use]
+    pub fn has_too_many_files(self, index: &ArchiveIndex) -> bool {
+        (index.segments.len() + index.bases.len()) as u64 > self.max_files()
+    }
+
+    fn max_files(self) -> u64 {
+        (self.max_bytes / BLOCK_BYTES).max(MIN_FILE_LIMIT)
+    }
 }
 
 /// An archive divided into the files to keep and the files to delete.
@@ -68,15 +86,21 @@ pub fn prune(index: &ArchiveIndex, current: Option<&Timeline>, now_ms: u64, limi
     let keeps_base =
         |base: &BaseSnapshot| matches!(starts.get(&base.timeline), Some(Some(start)) if order(base) >= order(start));
 
+    let mut own: Vec<&BaseSnapshot> =
+        index.bases.iter().filter(|base| base.is_archive_base && keeps_base(base)).collect();
+    own.sort_by_key(|base| {
+        if Some(&base.timeline) == current { (u64::MAX, order(base)) } else { (base.created_ms, order(base)) }
+    });
+    let (counted, exempt) = own.split_at(own.len().saturating_sub(EXEMPT_BASES));
+
     let segments = index.segments.iter().filter(|one| keeps_segment(one)).map(|one| (one.name.last_ms, one.size));
-    let own = index.bases.iter().filter(|base| base.is_archive_base && Some(*base) != newest_base && keeps_base(base));
-    let mut newest_first: Vec<(u64, u64)> = segments.chain(own.map(|base| (base.created_ms, base.size))).collect();
+    let bases = counted.iter().map(|base| (base.created_ms, base.size));
+    let mut newest_first: Vec<(u64, u64)> = segments.chain(bases).collect();
     newest_first.sort_unstable_by(|one, other| other.cmp(one));
     let mut total = 0u64;
-    let max_files = (limits.max_bytes / BLOCK_BYTES).max(MIN_FILE_LIMIT);
     let too_old_ms = newest_first.iter().zip(1..).find_map(|((time_ms, size), files)| {
         total = total.saturating_add(*size);
-        (total > limits.max_bytes || files > max_files).then_some(*time_ms)
+        (total > limits.max_bytes || files > limits.max_files()).then_some(*time_ms)
     });
 
     let mut plan = ArchivePrunePlan { is_limited_by_size: too_old_ms.is_some(), ..ArchivePrunePlan::default() };
@@ -86,12 +110,43 @@ pub fn prune(index: &ArchiveIndex, current: Option<&Timeline>, now_ms: u64, limi
         if is_kept { &mut plan.kept } else { &mut plan.pruned }.segments.push(segment.clone());
     }
     for base in &index.bases {
-        let is_pinned = !base.is_archive_base || Some(base) == newest_base;
+        let is_pinned = !base.is_archive_base || Some(base) == newest_base || exempt.contains(&base);
         let is_kept = is_pinned || (keeps_base(base) && Some(base.created_ms) > too_old_ms);
         if is_kept { &mut plan.kept } else { &mut plan.pruned }.bases.push(base.clone());
     }
     plan.pruned.segments.sort_by_key(|segment| segment.name.last_ms);
     plan
+}
+
+/// Decides like [`prune`] about the timelines that `is_prunable` accepts, but only goes through all segments if more
+/// than the oldest hour of a timeline is affected. The kept segments may be outlined. It can overlook the limit on the
+/// number of files.
+#[must_use]
+pub fn prune_outlined(
+    index: &ArchiveIndex,
+    outline: &IndexOutline,
+    is_prunable: impl Fn(&Timeline) -> bool,
+    current: &Timeline,
+    now_ms: u64,
+    limits: ArchiveLimits,
+) -> ArchivePrunePlan {
+    let decide = |mut files: ArchiveIndex| {
+        files.retain_timelines(&is_prunable);
+        prune(&files, Some(current), now_ms, limits)
+    };
+
+    let mut timelines = HashSet::new();
+    let plan = decide(outline.condense(index, |entry| timelines.insert(entry.timeline.clone())));
+    let is_exact = plan.pruned.bases.is_empty() && !plan.pruned.segments.iter().any(StoredSegment::is_outline);
+    if is_exact { plan } else { decide(index.clone()) }
+}
+
+/// Checks whether `current` still has a base whose retention has ended long ago. Bases are pruned last.
+#[must_use]
+pub fn is_pruning_overdue(index: &ArchiveIndex, current: &Timeline, now_ms: u64, retention_ms: u64) -> bool {
+    let bases = ArchiveIndex { segments: Vec::new(), bases: index.bases_of(current).cloned().collect() };
+    let limits = ArchiveLimits { retention_ms, max_bytes: u64::MAX };
+    !prune(&bases, Some(current), now_ms.saturating_sub(OVERDUE_MS), limits).pruned.bases.is_empty()
 }
 
 /// The reason why the archive needs a new base.
@@ -157,7 +212,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::archive::fixtures::{any_index, index, is_restorable, ms, timeline};
+    use crate::archive::fixtures::{SLOWDOWN, any_index, any_slow_index, index, index_on, is_restorable, ms, timeline};
 
     const SEGMENTS: [(i64, i64); 4] = [(2, 9), (10, 19), (20, 29), (30, 39)];
 
@@ -173,7 +228,7 @@ mod tests {
             (limits(30, 999), 1),
             (limits(25, 999), 15),
             (limits(1, 999), 25),
-            (limits(99, 45), 15),
+            (limits(99, 35), 15),
         ] {
             let windows = prune(&archive, Some(&timeline()), ms(40), limits).kept.windows();
             assert_eq!((windows.len(), windows[0].first_revision, windows[0].last_revision), (1, first, 39));
@@ -244,7 +299,46 @@ mod tests {
         assert_eq!(needed(&archive), None);
     }
 
+    /// Regression test: each base of a large database removed the previous base, and with it all earlier moments.
+    #[test]
+    fn a_new_base_keeps_the_moments_before_it() {
+        let enlarged = |mut archive: ArchiveIndex| {
+            archive.bases.iter_mut().for_each(|base| base.size = 1000);
+            archive
+        };
+        let kept = prune(&enlarged(index(&[1, 15, 39], &SEGMENTS)), Some(&timeline()), ms(40), limits(99, 100)).kept;
+        assert_eq!(kept.windows()[0].first_revision, 15);
+
+        let restored = timeline().next();
+        let mut archive = index(&[1, 15], &SEGMENTS);
+        archive.bases.extend(index_on(&restored, &[40], &[]).bases);
+        assert!(is_restorable(&prune(&enlarged(archive), Some(&restored), ms(41), limits(99, 100)).kept, 39));
+    }
+
+    #[test]
+    fn pruning_is_overdue_a_day_after_the_retention() {
+        // The second base makes the first base unnecessary at second 25.
+        for (now_ms, expected) in [(ms(25), false), (ms(24) + OVERDUE_MS, false), (ms(25) + OVERDUE_MS, true)] {
+            assert_eq!(is_pruning_overdue(&index(&[1, 15], &SEGMENTS), &timeline(), now_ms, ms(10)), expected);
+        }
+        assert!(!is_pruning_overdue(&index(&[1], &SEGMENTS), &timeline(), 9 * OVERDUE_MS, ms(10)));
+    }
+
     proptest! {
+        #[test]
+        fn an_outline_only_prunes_files_that_the_full_index_prunes(
+            index in any_slow_index(),
+            retention in 0i64..80,
+            max_bytes in 0u64..200,
+        ) {
+            let limits = ArchiveLimits { retention_ms: ms(retention) * SLOWDOWN, max_bytes };
+            let now_ms = ms(70) * SLOWDOWN;
+            let full = prune(&index, Some(&timeline()), now_ms, limits).pruned;
+            let pruned = prune_outlined(&index, &IndexOutline::of(&index), |_| true, &timeline(), now_ms, limits).pruned;
+            prop_assert!(pruned.segments.iter().all(|segment| full.segments.contains(segment)));
+            prop_assert!(pruned.bases.iter().all(|base| full.bases.contains(base)));
+        }
+
         #[test]
         fn pruning_by_age_keeps_everything_after_the_base_at_the_cutoff(index in any_index(), retention in 0i64..80) {
             let kept = prune(&index, Some(&timeline()), ms(70), limits(retention, u64::MAX)).kept;
@@ -261,8 +355,8 @@ mod tests {
             index.segments.iter_mut().enumerate().for_each(|(at, one)| one.name.writer = at.to_string());
             index.bases.iter_mut().enumerate().for_each(|(at, one)| one.name = at.to_string());
             let plan = prune(&index, Some(&timeline()), ms(70), limits(99, max_bytes));
-            // The newest base and the newest segment are always kept.
-            prop_assert!(plan.kept.size() <= max_bytes + 20);
+            // The two newest bases and the newest segment are always kept.
+            prop_assert!(plan.kept.size() <= max_bytes + 30);
             prop_assert!(plan.pruned.bases.iter().all(|base| base.is_archive_base));
             prop_assert_eq!(plan.kept.size() + plan.pruned.size(), index.size());
         }

@@ -16,6 +16,12 @@ const WARNING_BYTES: u64 = 64 << 20;
 const SEGMENT_BYTES: u64 = 20 << 20;
 /// With less free space than this, which is two WAL segments, etcd itself may soon fail.
 const URGENT_BYTES: u64 = 128 << 20;
+/// The number of inodes that the archive leaves free. It is above the level at which the disk itself is reported.
+pub const RESERVED_INODES: u64 = 2000;
+/// The warning begins with fewer free inodes than this.
+pub const WARNING_INODES: u64 = 4000;
+/// The number of inodes that pruning frees in addition to the reserve, so that recording does not pause again at once.
+const RESUME_INODES: u64 = 100;
 /// How long the warning lasts before history is deleted, so that a brief shortage costs nothing.
 const WARNING_PERIOD: Duration = Duration::from_secs(120);
 /// Replaces `WARNING_PERIOD` below `URGENT_BYTES`. It is long enough for the warning to be logged.
@@ -28,6 +34,8 @@ pub struct ArchiveDisk {
     pub free: u64,
     /// The space that the archive must leave free, in bytes.
     pub reserve: u64,
+    /// The number of free inodes, unless the file system has no limit.
+    pub free_inodes: Option<u64>,
     /// True if the last attempt to record has failed for lack of space.
     pub has_refused_write: bool,
 }
@@ -40,11 +48,22 @@ impl ArchiveDisk {
     }
 
     #[must_use]
-    pub const fn is_low(self) -> bool {
-        self.free < self.warning_level()
+    pub fn is_low(self) -> bool {
+        self.free < self.warning_level() || self.free_inodes.is_some_and(|free| free < WARNING_INODES)
     }
 
-    /// Returns how many bytes must be freed before recording can continue, or `None` if it is not paused.
+    #[must_use]
+    pub fn is_paused(self) -> bool {
+        self.shortfall().is_some() || self.inode_shortfall().is_some()
+    }
+
+    /// Returns how many files must be deleted before recording can continue, or `None` if it has enough inodes.
+    #[must_use]
+    pub fn inode_shortfall(self) -> Option<u64> {
+        self.free_inodes.filter(|free| *free < RESERVED_INODES).map(|free| RESERVED_INODES + RESUME_INODES - free)
+    }
+
+    /// Returns how many bytes must be freed before recording can continue, or `None` if it has enough space.
     #[must_use]
     pub fn shortfall(self) -> Option<u64> {
         let missing = self.reserve.saturating_add(SEGMENT_BYTES).saturating_sub(self.free);
@@ -71,8 +90,7 @@ pub fn prune_for_space(
     warned_for: Duration,
 ) -> Option<ArchiveIndex> {
     let period = if disk.free < URGENT_BYTES { URGENT_WARNING_PERIOD } else { WARNING_PERIOD };
-    let shortfall = disk.shortfall()?;
-    if warned_for < period {
+    if !disk.is_paused() || warned_for < period {
         return None;
     }
 
@@ -100,9 +118,10 @@ pub fn prune_for_space(
         let bases = index.bases.iter().filter(is_old_base);
 
         let sizes = segments.clone().map(|one| one.size).chain(bases.clone().map(|one| one.size));
+        let files = sizes.clone().count() as u64;
         let freed =
             sizes.map(|size| size.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)).fold(0, u64::saturating_add);
-        (freed >= shortfall)
+        (Some(freed) >= disk.shortfall() && Some(files) >= disk.inode_shortfall())
             .then(|| ArchiveIndex { segments: segments.cloned().collect(), bases: bases.cloned().collect() })
     })
 }
@@ -133,7 +152,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn disk(free_mib: u64) -> ArchiveDisk {
-        ArchiveDisk { free: free_mib * MIB, reserve: 300 * MIB, has_refused_write: false }
+        ArchiveDisk { free: free_mib * MIB, reserve: 300 * MIB, free_inodes: None, has_refused_write: false }
     }
 
     /// Gives each file a size of 10 MiB and a name of its own.
@@ -174,6 +193,23 @@ mod tests {
             let pruned = prune_for_space(archive, &timeline(), disk, Duration::from_secs(warned_seconds));
             let lost = pruned.map(|pruned| periods_given_up(archive, &without(archive, &pruned)).remove(0));
             assert_eq!(lost.map(|period| (period.first_revision, period.last_revision)), expected, "{what}");
+        }
+    }
+
+    /// Regression test: the archive took the last inodes, and etcd then failed.
+    #[test]
+    fn inodes_are_reserved_like_bytes() {
+        let archive = index(&[1, 201], &(2..400).map(|revision| (revision, revision)).collect::<Vec<_>>());
+        for (free, is_low, deleted) in [
+            (4000, false, None),
+            (2000, true, None),
+            (1999, true, Some(199)),
+            (1800, true, Some(397)),
+            (50, true, None),
+        ] {
+            let disk = ArchiveDisk { free_inodes: Some(free), ..disk(9999) };
+            let pruned = prune_for_space(&archive, &timeline(), disk, WARNING_PERIOD);
+            assert_eq!((disk.is_low(), pruned.map(|pruned| pruned.segments.len())), (is_low, deleted), "{free}");
         }
     }
 

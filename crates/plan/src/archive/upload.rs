@@ -4,12 +4,14 @@
 //! server takes over if the bucket lacks changes that it has had for some time, which also covers a server with bad
 //! credentials. Two uploaders do no harm, because a revision has the same changes on every server.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use crate::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
 use crate::archive::name::{SegmentName, Timeline};
-use crate::archive::outline::add_to_outline;
+use crate::archive::outline::{IndexOutline, add_to_outline};
 use crate::archive::resolve::{ArchivePoint, choose_base};
+use crate::archive::retention::order;
 use crate::at_risk::check::SafePoint;
 
 /// The files that a bucket lacks.
@@ -18,14 +20,17 @@ pub struct MissingFiles {
     /// The segments, oldest first.
     pub segments: Vec<StoredSegment>,
     pub base: Option<BaseSnapshot>,
+    /// True if the bucket can restore the newest change without `base`, which only replaces an old base.
+    pub has_older_base: bool,
 }
 
 impl MissingFiles {
-    /// Returns when the oldest of these files was complete, in Unix milliseconds.
+    /// Returns when the oldest file was complete that a restore of the newest change needs, in Unix milliseconds.
     #[must_use]
     pub fn oldest_ms(&self) -> Option<u64> {
         let segments = self.segments.iter().map(|segment| segment.name.last_ms);
-        segments.chain(self.base.as_ref().map(|base| base.created_ms)).min()
+        let base = if self.has_older_base { None } else { self.base.as_ref() };
+        segments.chain(base.map(|base| base.created_ms)).min()
     }
 
     /// Returns the earliest time at which the first missing write may have been made, in Unix milliseconds. The servers
@@ -50,6 +55,7 @@ pub fn missing_files(
     max_base_age_ms: u64,
 ) -> MissingFiles {
     let last_revision = if is_current { local.last_revision(timeline) } else { None };
+    let mut has_older_base = false;
     let base = last_revision.and_then(|revision| {
         let end = ArchivePoint { timeline: timeline.clone(), revision };
         let ours = choose_base(local, &end)?;
@@ -61,7 +67,13 @@ pub fn missing_files(
 
         let is_ahead = merged.bases_of(timeline).any(|base| base.revision >= revision);
         let is_recent = |base: &BaseSnapshot| ours.created_ms.saturating_sub(base.created_ms) <= max_base_age_ms;
-        (!is_ahead && !choose_base(&merged, &end).is_some_and(is_recent)).then(|| ours.clone())
+        let theirs = choose_base(&merged, &end);
+        if is_ahead || theirs.is_some_and(is_recent) {
+            return None;
+        }
+
+        has_older_base = theirs.is_some();
+        Some(ours.clone())
     });
 
     // Segments before the oldest base would be useless, and pruning would delete them again.
@@ -78,7 +90,41 @@ pub fn missing_files(
 
     let mut segments: Vec<StoredSegment> = local.segments_of(timeline).filter(is_missing).cloned().collect();
     segments.sort_by_key(|segment| segment.name.last);
-    MissingFiles { segments, base }
+    MissingFiles { segments, base, has_older_base }
+}
+
+/// Returns the same as [`missing_files`], but only goes through the hours of `local` that the bucket lacks a part of.
+#[must_use]
+pub fn missing_outlined(
+    local: &ArchiveIndex,
+    outline: &IndexOutline,
+    bucket: &ArchiveIndex,
+    timeline: &Timeline,
+    is_current: bool,
+    max_base_age_ms: u64,
+) -> MissingFiles {
+    let missing = |local: &ArchiveIndex| missing_files(local, bucket, timeline, is_current, max_base_age_ms);
+    let entries: HashSet<_> =
+        missing(&outline.condense(local, |_| false)).segments.into_iter().map(|one| one.name).collect();
+    missing(&outline.condense(local, |entry| entries.contains(entry)))
+}
+
+/// Returns the newest of the archive's own `local` bases, if a recovery from the bucket would otherwise have to replay
+/// more bytes of segments than that base has. Uploading such bases therefore at most doubles the size of the bucket.
+#[must_use]
+pub fn outweighed_base<'a>(
+    local: &'a ArchiveIndex,
+    bucket: &ArchiveIndex,
+    timeline: &Timeline,
+) -> Option<&'a BaseSnapshot> {
+    let ours = local.bases_of(timeline).filter(|base| base.is_archive_base).max_by_key(|base| order(base))?;
+    let theirs = bucket.bases_of(timeline).map(|base| base.revision).max()?;
+
+    let is_between = |one: &&StoredSegment| one.name.first > theirs && one.name.last <= ours.revision;
+    let weight = bucket.segments_of(timeline).filter(is_between).map(|one| one.size).fold(0, u64::saturating_add);
+    let own_weight = local.segments_of(timeline).filter(is_between).map(|one| one.size).fold(0, u64::saturating_add);
+    // The local archive may have been pruned, and the bucket's outline cannot divide an hour.
+    (weight.max(own_weight) > ours.size).then_some(ours)
 }
 
 /// Returns an outline of the changes that another server's `safe` point proves to be in the bucket, and that `bucket`
@@ -133,7 +179,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::archive::fixtures::{any_index, index, is_restorable, ms, timeline};
+    use crate::archive::fixtures::{any_index, any_slow_index, index, is_restorable, ms, timeline};
 
     #[test]
     fn only_useful_files_are_uploaded() {
@@ -162,7 +208,40 @@ mod tests {
         }
     }
 
+    /// Regression test: while a large base was being uploaded, the bucket was reported as behind.
+    #[test]
+    fn only_a_base_that_the_bucket_needs_makes_it_fall_behind() {
+        let local = index(&[1, 15], &[(2, 19)]);
+        for (bucket, expected) in [(index(&[1], &[(2, 19)]), None), (index(&[], &[(2, 19)]), Some(ms(15)))] {
+            let missing = missing_files(&local, &bucket, &timeline(), true, ms(10));
+            assert_eq!((missing.base.is_some(), missing.oldest_ms()), (true, expected));
+        }
+    }
+
+    #[test]
+    fn a_base_is_uploaded_once_the_segments_outweigh_it() {
+        let segments = [(2, 9), (10, 19), (20, 29), (30, 39)];
+        for (what, theirs, ours, size, expected) in [
+            ("three segments against a smaller base", &[1][..], 29, 29, true),
+            ("three segments against a base of their size", &[1], 29, 30, false),
+            ("the segments after the base do not count", &[1], 9, 15, false),
+            ("the bucket has a later base", &[1, 19], 29, 15, false),
+            ("the bucket has this base", &[1, 29], 29, 0, false),
+            ("the bucket needs a base anyway", &[], 29, 0, false),
+        ] {
+            let mut local = index(&[ours], &segments);
+            local.bases[0].size = size;
+            assert_eq!(outweighed_base(&local, &index(theirs, &segments), &timeline()).is_some(), expected, "{what}");
+        }
+    }
+
     proptest! {
+        #[test]
+        fn an_outline_finds_the_same_missing_files(local in any_slow_index(), bucket in any_slow_index()) {
+            let outlined = missing_outlined(&local, &IndexOutline::of(&local), &bucket, &timeline(), true, ms(3000));
+            prop_assert_eq!(outlined, missing_files(&local, &bucket, &timeline(), true, ms(3000)));
+        }
+
         #[test]
         fn a_safe_point_only_vouches_for_the_changes_after_its_base(
             bucket in any_index(),

@@ -1,10 +1,13 @@
 //! Reports an archive that is not keeping up, is running out of space, or is not being pruned. These problems never
 //! make a server unhealthy, because etcd does not depend on the archive.
 
+use std::path::Path;
+
 use quorate_base::error::{Advice, AdvisedAction, ErrorCode, ErrorReport, ServiceVerb, in_one_line};
 use quorate_base::host::disk::du_command_for_mount;
 use quorate_base::text::{format_bytes, short_age};
 
+use crate::archive::space::{RESERVED_INODES, WARNING_INODES};
 use crate::command::advise;
 use crate::condition::HealthCondition::Degraded;
 use crate::condition::{HealthProblem, problem};
@@ -52,27 +55,18 @@ pub(super) fn assess(seen: &ServerFacts) -> Vec<HealthProblem> {
         .chain([low_disk_problem(seen)])
         .chain(delays)
         .chain(prunes)
-        .chain([large_bucket_problem(seen)])
         .flatten()
         .collect()
 }
 
-/// Reports changes in the bucket of more than twice the size limit, which only prunes the archive on disk.
-fn large_bucket_problem(seen: &ServerFacts) -> Option<HealthProblem> {
-    let archive = Some(&seen.archive).filter(|archive| archive.bucket_bytes / 2 > archive.max_bytes)?;
-    let size = format_bytes(archive.bucket_bytes);
-    let limit = format_bytes(archive.max_bytes);
-    let message = format!("the bucket has {size} of archived changes, far more than etcd-archive-max-size ({limit})");
-    let next = advise(
-        "unless the status warns that pruning has stopped, shorten etcd-archive-retention, or raise \
-         etcd-archive-max-size. To find the busiest keys, run",
-        seen.invocation.action(&["space"]),
-    );
-    Some(problem(Degraded, ErrorCode::ArchiveNotPruned, message, next))
-}
-
 fn low_disk_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     let (dir, disk) = seen.archive.low_disk.as_ref()?;
+    if let Some(inodes) = disk.free_inodes.filter(|inodes| *inodes < WARNING_INODES)
+        && disk.shortfall().is_none()
+    {
+        return Some(low_inodes_problem(dir, inodes));
+    }
+
     let free = format_bytes(disk.free);
     let reserve = format_bytes(disk.reserve);
     let wanted = format_bytes(disk.warning_level());
@@ -93,20 +87,23 @@ fn low_disk_problem(seen: &ServerFacts) -> Option<HealthProblem> {
     Some(problem(Degraded, ErrorCode::ArchiveDiskLow, message, next))
 }
 
-fn without_next(failure: &ErrorReport) -> ErrorReport {
-    ErrorReport { next: None, ..failure.clone() }
+fn low_inodes_problem(dir: &Path, inodes: u64) -> HealthProblem {
+    let consequence = if inodes < RESERVED_INODES {
+        format!("the archive has paused recording to leave {RESERVED_INODES} for etcd. It deletes")
+    } else {
+        format!("the archive will pause recording at {RESERVED_INODES}. It then deletes")
+    };
+    let message = format!(
+        "only {inodes} inodes are free in {}, so {consequence} its oldest changes if that frees enough",
+        dir.display()
+    );
+    let next = format!(
+        "delete files until {WARNING_INODES} inodes are free, or move etcd-snapshot-dir to another disk. The archive \
+         needs fewer files with a shorter etcd-archive-retention or a longer etcd-archive-interval"
+    );
+    problem(Degraded, ErrorCode::ArchiveDiskLow, message, next)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bucket_is_reported_above_twice_the_size_limit() {
-        let mut seen = ServerFacts::default();
-        for (bytes, codes) in [(200, vec![]), (210, vec![ErrorCode::ArchiveNotPruned])] {
-            (seen.archive.bucket_bytes, seen.archive.max_bytes) = (bytes, 100);
-            assert_eq!(assess(&seen).iter().map(|problem| problem.code).collect::<Vec<_>>(), codes);
-        }
-    }
+fn without_next(failure: &ErrorReport) -> ErrorReport {
+    ErrorReport { next: None, ..failure.clone() }
 }

@@ -260,13 +260,9 @@ pub struct ArchiveFacts {
     pub bucket: Option<ArchiveDelay>,
     /// The snapshot directory and its disk, if the disk is too low for the archive.
     pub low_disk: Option<(PathBuf, ArchiveDisk)>,
-    /// The size of the changes in the bucket.
-    pub bucket_bytes: u64,
-    /// The value of `etcd-archive-max-size`.
-    pub max_bytes: u64,
     /// Why the last attempt to prune the archive on disk has failed.
     pub local_prune_failure: Option<ErrorReport>,
-    /// Why the last attempt to prune the archive in the bucket has failed.
+    /// Why the archive in the bucket is not being pruned.
     pub bucket_prune_failure: Option<ErrorReport>,
 }
 

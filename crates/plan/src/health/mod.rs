@@ -556,7 +556,12 @@ mod tests {
             (|o| o.recent_exits = 2, Degraded, &["etcd-restarting"]),
             (
                 |o| {
-                    let disk = crate::archive::space::ArchiveDisk { free: 1, reserve: 2, has_refused_write: false };
+                    let disk = crate::archive::space::ArchiveDisk {
+                        free: 1,
+                        reserve: 2,
+                        free_inodes: None,
+                        has_refused_write: false,
+                    };
                     o.archive.low_disk = Some(("/d".into(), disk));
                 },
                 Degraded,

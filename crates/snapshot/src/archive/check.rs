@@ -23,6 +23,7 @@ use crate::archive::protect::SegmentOpenError;
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
 use crate::archive::restore::{ReplayHistory, ReplayOptions, ReplayProgress};
 use crate::archive::segment::{RevisionDigest, SegmentFault};
+use crate::catalog::outline::OutlineEffort;
 use crate::store::remote::RemoteSnapshot;
 use crate::trailer::file_sha256;
 
@@ -86,7 +87,7 @@ impl ArchiveReader {
     pub async fn own_outline(&self) -> Result<ArchiveIndex, AppError> {
         self.check_ignored()?;
         let history = self.own_history()?;
-        self.catalog.outline(|timeline| history.contains(timeline)).await
+        self.catalog.outline(|timeline| history.contains(timeline), OutlineEffort::Exact).await
     }
 
     fn check_ignored(&self) -> Result<(), ArchiveError> {

@@ -87,6 +87,26 @@ pub struct KnownFiles {
     pub marks: Vec<DoubtMark>,
 }
 
+/// Returns those of `parts` that [`KnownFiles`] needs, because they show when the current token was first used. Each
+/// part has consecutive segments of one timeline.
+pub fn first_signed_parts<'a>(
+    parts: impl Iterator<Item = &'a [StoredSegment]>,
+    keys: &BackupKeys,
+) -> Vec<StoredSegment> {
+    if keys.former.is_empty() {
+        return Vec::new();
+    }
+
+    let mut signed: Vec<_> = parts.filter_map(|part| Some((&part.first()?.name, &part.last()?.name, part))).collect();
+    signed.retain(|(_, last, _)| keys.check_segment_signature(last) == SignatureState::Current);
+    signed.sort_by_key(|(_, last, _)| last.last_ms);
+
+    let until_ms = signed.first().map_or(0, |(_, last, _)| last.last_ms.saturating_add(trust::ROTATION_GRACE_MS));
+    let mut clusters = BTreeSet::new();
+    signed.retain(|(first, ..)| clusters.insert(&first.timeline.cluster_id) || first.last_ms <= until_ms);
+    signed.into_iter().flat_map(|(.., part)| part).cloned().collect()
+}
+
 fn segment_facts(segment: &StoredSegment, signature: SignatureState) -> SignedFile<'_> {
     let name = &segment.name;
     SignedFile { timeline: &name.timeline, revision: name.last, time_ms: name.last_ms, is_segment: true, signature }

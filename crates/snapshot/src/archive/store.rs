@@ -4,6 +4,7 @@
 //! Each timeline has a subdirectory with its segments. The snapshots that are taken only for the archive are in
 //! `.changes/bases`, so they are never listed, chosen as `latest` or counted by the retention of other snapshots.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,6 +41,8 @@ pub(crate) const BASES_DIR: &str = ".changes/bases";
 const MAX_SINGLE_READ_BYTES: u64 = 24 << 20;
 /// The number of segments that one lookup may hold in memory. That is eight months at the default interval.
 const MAX_LISTED_SEGMENTS: usize = 2_000_000;
+/// A catalog begins with at least this many of the newest local segments of each timeline.
+const MIN_RECENT_SEGMENTS: usize = 1000;
 /// Encryption adds 16 bytes to every 64 KiB, and a header.
 const MAX_FILE_BYTES: u64 = MAX_SEGMENT_BYTES as u64 + (1 << 20);
 
@@ -99,16 +102,80 @@ impl LocalArchive {
         Ok(self.list_unchecked()?.check(&KnownFiles { marks, ..KnownFiles::default() }))
     }
 
-    pub(crate) fn list_unchecked(&self) -> Result<UncheckedListing, WriteError> {
+    fn list_unchecked(&self) -> Result<UncheckedListing, WriteError> {
         let mut listing = self.find_snapshots()?;
-        for (timeline, dir) in self.timeline_dirs()? {
-            listing.segments.extend(entries(&dir)?.into_iter().filter_map(|entry| {
-                let name = SegmentName::parse(&format!("{timeline}/{}", entry.file_name().to_str()?))?;
-                Some(StoredSegment { name, size: entry.metadata().ok()?.len(), is_local: true })
-            }));
+        for (timeline, _) in self.timeline_dirs()? {
+            listing.segments.extend(self.segments_where(&timeline, |_| true)?);
         }
         self.learn_keys(&listing);
         Ok(listing)
+    }
+
+    /// Lists the snapshots, and of a long timeline only the segments that end at or after its newest base. Also returns
+    /// the revision at which the listing of each such timeline begins.
+    pub(crate) fn list_recent(&self) -> Result<(UncheckedListing, BTreeMap<Timeline, i64>), WriteError> {
+        let mut listing = self.find_snapshots()?;
+        let mut starts = BTreeMap::new();
+        for (timeline, _) in self.timeline_dirs()? {
+            let mut files = self.segment_files(&timeline)?;
+
+            let bases = listing.snapshots.iter().filter_map(|found| found.base.as_ref());
+            let newest_base = bases.filter(|base| base.timeline == timeline).map(|base| base.revision).max();
+            if let Some(base) = newest_base
+                && let Some(at) = files.len().checked_sub(MIN_RECENT_SEGMENTS)
+            {
+                let start = base.min(files.select_nth_unstable_by_key(at, |(last, _)| *last).1.0);
+                files.retain(|(last, _)| *last >= start);
+                starts.insert(timeline.clone(), start);
+            }
+
+            listing.segments.extend(
+                files.iter().filter_map(|(_, file)| self.stat_segment(SegmentName::parse_file(&timeline, file)?)),
+            );
+        }
+        self.learn_keys(&listing);
+        Ok((listing, starts))
+    }
+
+    /// Returns the files of `timeline` that may be segments, each with its last revision.
+    fn segment_files(&self, timeline: &Timeline) -> Result<Vec<(i64, String)>, WriteError> {
+        let dir = self.root().join(timeline.to_string());
+        crate::share::check(&dir)?;
+        let entries = match std::fs::read_dir(&dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries.on("read", &dir)?,
+        };
+
+        let mut files = Vec::new();
+        for entry in entries {
+            let Ok(file) = entry.on("read", &dir)?.file_name().into_string() else { continue };
+            files.extend(SegmentName::last_revision_in(&file).map(|last| (last, file)));
+        }
+        Ok(files)
+    }
+
+    fn stat_segment(&self, name: SegmentName) -> Option<StoredSegment> {
+        let size = self.segment_path(&name).symlink_metadata().ok()?.len();
+        Some(StoredSegment { name, size, is_local: true })
+    }
+
+    /// Returns the names of the segments of `timeline`, in any order.
+    pub(crate) fn segment_names(
+        &self,
+        timeline: &Timeline,
+    ) -> Result<impl Iterator<Item = SegmentName> + use<>, WriteError> {
+        let files = self.segment_files(timeline)?;
+        let timeline = timeline.clone();
+        Ok(files.into_iter().filter_map(move |(_, file)| SegmentName::parse_file(&timeline, &file)))
+    }
+
+    /// Returns the segments of `timeline` that `is_wanted` accepts, in any order.
+    pub(crate) fn segments_where(
+        &self,
+        timeline: &Timeline,
+        is_wanted: impl FnMut(&SegmentName) -> bool,
+    ) -> Result<Vec<StoredSegment>, WriteError> {
+        Ok(self.segment_names(timeline)?.filter(is_wanted).filter_map(|name| self.stat_segment(name)).collect())
     }
 
     /// Lists only the snapshots, which is much faster than listing the segments as well.

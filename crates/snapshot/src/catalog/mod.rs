@@ -25,7 +25,7 @@ pub mod describe;
 mod doubtful;
 mod moves;
 mod origin;
-mod outline;
+pub mod outline;
 pub mod records;
 mod rollback;
 pub mod safe_point;
@@ -50,6 +50,7 @@ use quorate_base::text::escape_control;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::token;
 use quorate_plan::archive::index::{ArchiveIndex, StoredSegment};
+use quorate_plan::archive::intervals::END;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::authenticity::SignatureState;
@@ -91,7 +92,7 @@ pub struct CatalogQuery<'a> {
 /// The backups in the snapshot directory and in the bucket.
 #[derive(Debug)]
 pub struct Catalog {
-    /// The files that count. Of the bucket's older segments, it only has those that have been asked for.
+    /// The files that count. Of the older segments, it only has those that have been asked for.
     pub facts: BackupFacts,
     pub graph: TimelineGraph,
     pub viewer: Viewer,
@@ -124,6 +125,10 @@ pub struct Catalog {
     ignored_bases: ArchiveIndex,
     /// The revisions for which the bucket's segments are in `facts`, for each timeline that has segments there.
     listed: BTreeMap<Timeline, Vec<RangeInclusive<i64>>>,
+    /// The same for the local segments of each timeline that has been listed only in part.
+    listed_locally: BTreeMap<Timeline, Vec<RangeInclusive<i64>>>,
+    /// The points after which the local files of a timeline do not count, because another writer has continued it.
+    local_ends: Vec<ArchivePoint>,
     /// An outline of the bucket's segments that have been listed, but are no longer in `facts`.
     passed: Vec<StoredSegment>,
     check: SegmentCheck,
@@ -201,16 +206,18 @@ impl Catalog {
         token: Option<Secret>,
         data: &DataDir,
     ) -> Self {
-        let LocalFiles { mut listing, records: local_records, own_marks, mut directories } = local;
+        let LocalFiles { mut listing, starts, records: local_records, own_marks, mut directories } = local;
         let (remote, bucket) = remote.unzip();
         let BucketFiles { listing: there, records: bucket_records, mut objects, cold, listed } =
             remote.unwrap_or_default();
 
         let reports = bucket_records.iter().filter(|file| file.record.divergence.is_some());
         let signed = reports.filter(|file| file.check_signature(&BackupKeys::load()).is_valid());
-        if bucket.is_some() {
-            stores::drop_diverged(&mut listing, signed.chain(&local_records));
-        }
+        let local_ends = if bucket.is_some() {
+            stores::drop_diverged(&mut listing, signed.chain(&local_records))
+        } else {
+            Vec::new()
+        };
         listing.extend(there);
 
         // Check both stores together, so that an encrypted file in either store enforces signatures in both.
@@ -263,6 +270,8 @@ impl Catalog {
             cold,
             ignored_bases: ArchiveIndex { segments: Vec::new(), bases: listing.ignored.bases },
             listed,
+            listed_locally: starts.into_iter().map(|(timeline, start)| (timeline, vec![start..=END])).collect(),
+            local_ends,
             passed: Vec::new(),
             check,
             served: ServedTimelines::default(),

@@ -1,7 +1,7 @@
-//! Goes through all segments of a timeline in the bucket, one page at a time, to outline it or to prune it.
+//! Goes through all segments of a timeline, to outline it or to prune it in the bucket.
 //!
-//! Outlining a year takes thousands of requests, so the outline of a long timeline is cached for a day, and only
-//! extended until then. A restore never relies on an outline.
+//! Outlining a week takes dozens of requests, so the part before the newest base is cached for a day, and only extended
+//! until then. The segments after that base are always listed. A restore never relies on an outline.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -20,9 +20,19 @@ use serde::{Deserialize, Serialize};
 use crate::archive::store::{BucketArchive, check_segment_count};
 use crate::catalog::Catalog;
 
-/// An outline is cached if its timeline has at least this many segments. The default retention stays below that.
-const MIN_CACHED_SEGMENTS: usize = 100_000;
+/// An outline is cached if it has needed more than one page of a listing.
+const MIN_CACHED_SEGMENTS: usize = 1001;
 const CACHE_TTL_MS: u64 = 24 * 3_600_000;
+/// Replaces `CACHE_TTL_MS` for an outline with a gap, which another server may fill.
+const GAP_CACHE_TTL_MS: u64 = 600_000;
+
+/// How much an outline may cost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutlineEffort {
+    /// The bucket's older segments may come from the cache, and the older local segments have no sizes.
+    Quick,
+    Exact,
+}
 
 /// The cached outline of one timeline.
 #[derive(Default, Serialize, Deserialize)]
@@ -33,6 +43,23 @@ struct CachedOutline {
     trust: String,
     /// The path and the size of each entry.
     entries: Vec<(String, u64)>,
+    /// The last revision of the oldest segment in the bucket, whether or not that segment counts.
+    #[serde(default)]
+    oldest: i64,
+}
+
+impl CachedOutline {
+    fn segments(&self) -> Vec<StoredSegment> {
+        let parse = |(path, size): &(String, u64)| {
+            Some(StoredSegment { name: SegmentName::parse(path)?, size: *size, is_local: false })
+        };
+        self.entries.iter().filter_map(parse).collect()
+    }
+
+    fn is_current(&self, trust: &str, now_ms: u64) -> bool {
+        let has_gap = self.segments().windows(2).any(|pair| pair[1].name.first > pair[0].name.last + 1);
+        self.trust == trust && now_ms.abs_diff(self.listed_ms) < if has_gap { GAP_CACHE_TTL_MS } else { CACHE_TTL_MS }
+    }
 }
 
 fn cache_path(bucket: &BucketArchive, timeline: &Timeline) -> Option<PathBuf> {
@@ -40,28 +67,89 @@ fn cache_path(bucket: &BucketArchive, timeline: &Timeline) -> Option<PathBuf> {
 }
 
 impl Catalog {
-    /// Returns the files of the timelines that `is_wanted` accepts, with an outline in place of the bucket's segments.
-    pub async fn outline(&self, is_wanted: impl Fn(&Timeline) -> bool) -> Result<ArchiveIndex, AppError> {
+    /// Returns the files of the timelines that `is_wanted` accepts, with an outline in place of the bucket's segments
+    /// and of the older local segments.
+    pub async fn outline(
+        &self,
+        is_wanted: impl Fn(&Timeline) -> bool,
+        effort: OutlineEffort,
+    ) -> Result<ArchiveIndex, AppError> {
         let local = self.facts.index.segments.iter().filter(|segment| segment.is_local).cloned().collect();
         let mut index = ArchiveIndex { segments: local, bases: self.facts.index.bases.clone() };
         index.retain_timelines(&is_wanted);
-        let Some(bucket) = &self.bucket else { return Ok(index) };
-        let wanted: Vec<&Timeline> = self.listed.keys().filter(|timeline| is_wanted(timeline)).collect();
+
+        let wanted: BTreeSet<&Timeline> =
+            self.listed.keys().chain(self.listed_locally.keys()).filter(|timeline| is_wanted(timeline)).collect();
         for timeline in wanted {
-            index.segments.extend(self.outline_timeline(bucket, timeline).await?);
+            let (here, there) =
+                tokio::try_join!(self.outline_locally(timeline, effort), self.outline_in_bucket(timeline, effort))?;
+            index.segments.extend(here.into_iter().chain(there));
         }
         Ok(index)
     }
 
     /// Like [`Self::outline`], but its windows only start at bases that can be read without a retrieval.
     pub async fn restorable_outline(&self, is_wanted: impl Fn(&Timeline) -> bool) -> Result<ArchiveIndex, AppError> {
-        Ok(self.outline(is_wanted).await?.without_bases(&self.cold_bases()))
+        Ok(self.outline(is_wanted, OutlineEffort::Quick).await?.without_bases(&self.cold_bases()))
     }
 
-    async fn outline_timeline(
+    /// Outlines the local segments that have not been listed.
+    async fn outline_locally(
+        &self,
+        timeline: &Timeline,
+        effort: OutlineEffort,
+    ) -> Result<Vec<StoredSegment>, AppError> {
+        let Some(is_unlisted) = self.unlisted_locally(timeline) else { return Ok(Vec::new()) };
+        let local = self.local.clone();
+        let timeline = timeline.clone();
+        let mut check = self.check.clone();
+
+        blocking(move || {
+            let mut segments = if effort == OutlineEffort::Exact {
+                local.segments_where(&timeline, is_unlisted)?
+            } else {
+                let names = local.segment_names(&timeline)?.filter(is_unlisted);
+                names.map(|name| StoredSegment { name, size: 0, is_local: true }).collect()
+            };
+            segments.sort_unstable_by_key(|segment| segment.name.last);
+
+            let mut outline = Vec::new();
+            check.split(segments).index.segments.into_iter().for_each(|segment| add_to_outline(&mut outline, segment));
+            Ok(outline)
+        })
+        .await?
+    }
+
+    async fn outline_in_bucket(
+        &self,
+        timeline: &Timeline,
+        effort: OutlineEffort,
+    ) -> Result<Vec<StoredSegment>, AppError> {
+        let Some(bucket) = &self.bucket else { return Ok(Vec::new()) };
+        let Some(tail) = self.listed.get(timeline).and_then(|ranges| ranges.first()) else { return Ok(Vec::new()) };
+        let until = *tail.start();
+
+        let is_in_tail = |one: &&StoredSegment| !one.is_local && one.name.last >= until;
+        let mut newest: Vec<_> = self.facts.index.segments_of(timeline).filter(is_in_tail).cloned().collect();
+        newest.sort_by(|one, other| one.name.cmp(&other.name));
+
+        let needed = newest.first().map_or(until, |segment| segment.name.first.min(until)) - 1;
+        let mut outline = self.outline_before(bucket, timeline, until, needed, effort).await?;
+        for segment in newest {
+            add_to_outline(&mut outline, segment);
+        }
+        Ok(outline)
+    }
+
+    /// Outlines the bucket's segments that end before the revision `until`. The later segments continue an outline that
+    /// reaches the revision `needed`.
+    async fn outline_before(
         &self,
         bucket: &BucketArchive,
         timeline: &Timeline,
+        until: i64,
+        needed: i64,
+        effort: OutlineEffort,
     ) -> Result<Vec<StoredSegment>, AppError> {
         let path = cache_path(bucket, timeline);
         let now_ms = clock::unix_millis(clock::now());
@@ -69,42 +157,53 @@ impl Catalog {
         let trust = if self.is_enforced { keys.join(" ") } else { "all".to_owned() };
         let trust = self.facts.marks.iter().fold(trust, |trust, mark| format!("{trust} !{}", mark.found_ms));
 
-        let file = path.clone();
+        // The first page shows what has been pruned since the outline was cached, and what has been added before it.
+        let mut pages = bucket.pages(timeline, 0);
+        let mut page = pages.next().await?;
+        let oldest = page.iter().flatten().next().map_or(0, |segment| segment.name.last);
+
+        let file = if effort == OutlineEffort::Quick { path.clone() } else { None };
         let cached: Option<CachedOutline> =
             blocking(move || serde_json::from_slice(&std::fs::read(file?).ok()?).ok()).await?;
-        let cached = cached.filter(|cached| cached.trust == trust && now_ms.abs_diff(cached.listed_ms) < CACHE_TTL_MS);
+        let cached =
+            cached.filter(|cached| cached.is_current(&trust, now_ms) && (cached.oldest..until).contains(&oldest));
 
         let mut outline = Vec::new();
+        if let Some(cached) = &cached {
+            outline = cached.segments();
+            outline.retain(|entry| (oldest..until).contains(&entry.name.last));
+            if outline.last().is_some_and(|entry| entry.name.last >= needed) {
+                return Ok(outline);
+            }
+            pages = bucket.pages(timeline, outline.last().map_or(0, |entry| entry.name.last + 1));
+            page = pages.next().await?;
+        }
+
         let mut check = self.check.clone();
         let mut count = 0;
-        if let Some(cached) = &cached {
-            let first = bucket.pages(timeline, 0).next().await?.unwrap_or_default();
-            let oldest = first.first().map_or(0, |segment| segment.name.last);
-            let parse = |(path, size): &(String, u64)| {
-                Some(StoredSegment { name: SegmentName::parse(path)?, size: *size, is_local: false })
-            };
-            outline.extend(cached.entries.iter().filter_map(parse).filter(|entry| entry.name.last >= oldest));
-        }
-
-        let mut pages = bucket.pages(timeline, outline.last().map_or(0, |entry| entry.name.last + 1));
-        while let Some(page) = pages.next().await? {
-            count += page.len();
-            check.split(page).index.segments.into_iter().for_each(|segment| add_to_outline(&mut outline, segment));
+        while let Some(mut segments) = page {
+            let is_past = segments.last().is_some_and(|segment| segment.name.last >= until);
+            segments.retain(|segment| segment.name.last < until);
+            count += segments.len();
+            check.split(segments).index.segments.into_iter().for_each(|segment| add_to_outline(&mut outline, segment));
             check_segment_count(outline.len())?;
+            page = if is_past { None } else { pages.next().await? };
         }
 
-        let is_long = count >= MIN_CACHED_SEGMENTS;
-        let should_cache = is_long || (cached.is_some() && count > 0);
-        if should_cache && let Some(path) = path {
-            let entries = outline.iter().map(|entry| (entry.name.path(), entry.size)).collect();
-            let file = CachedOutline { listed_ms: cached.map_or(now_ms, |cached| cached.listed_ms), trust, entries };
-            // A missing cache only slows down the next outline.
-            let _ = blocking(move || {
-                durable::create_dir(path.parent().unwrap_or(&path), PRIVATE_DIR_MODE)?;
-                durable::write_file(&path, &serde_json::to_vec(&file).unwrap_or_default(), PRIVATE_FILE_MODE)
-            })
-            .await;
-        }
+        let Some(path) = path else { return Ok(outline) };
+        let is_cached = count >= MIN_CACHED_SEGMENTS || cached.is_some();
+        let entries = outline.iter().map(|entry| (entry.name.path(), entry.size)).collect();
+        let listed_ms = cached.map_or(now_ms, |cached| cached.listed_ms);
+        let file = CachedOutline { listed_ms, trust, entries, oldest };
+        // A missing cache only slows down the next outline.
+        let _ = blocking(move || {
+            if !is_cached {
+                return if path.exists() { durable::remove_file(&path).map(drop) } else { Ok(()) };
+            }
+            durable::create_dir(path.parent().unwrap_or(&path), PRIVATE_DIR_MODE)?;
+            durable::write_file(&path, &serde_json::to_vec(&file).unwrap_or_default(), PRIVATE_FILE_MODE)
+        })
+        .await;
 
         Ok(outline)
     }

@@ -1,13 +1,14 @@
-//! Lists the bucket's older segments when a lookup needs them, and forgets them again once a search has passed them.
+//! Lists the older segments when a lookup needs them, and forgets the bucket's again once a search has passed them.
 
 use std::collections::HashSet;
 use std::ops::RangeInclusive;
 
 use quorate_base::error::AppError;
+use quorate_base::job::blocking;
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_plan::archive::index::{ArchiveIndex, StoredSegment};
 use quorate_plan::archive::intervals::{BaseIntervals, unlisted};
-use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::outline::add_to_outline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::archive::users::AuthVersion;
@@ -23,39 +24,76 @@ const MAX_KEYLESS_SEGMENT_BYTES: u64 = 1 << 20;
 /// The number of ignored files that are kept for messages.
 const MAX_IGNORED_FILES: usize = 100_000;
 
+fn overlaps(name: &SegmentName, revisions: &RangeInclusive<i64>) -> bool {
+    name.last >= *revisions.start() && name.first <= *revisions.end()
+}
+
 impl Catalog {
     pub(crate) fn intervals(&self, timeline: &Timeline) -> BaseIntervals {
         BaseIntervals::of(&self.facts.index, timeline)
     }
 
-    /// Adds the bucket's segments that have any of the revisions in `wanted`, unless they have been listed before.
+    /// Adds the segments that have any of the revisions in `wanted`, unless they have been listed before.
     pub(crate) async fn list_range(
         &mut self,
         timeline: &Timeline,
         wanted: &RangeInclusive<i64>,
     ) -> Result<(), AppError> {
+        self.list_local_range(timeline, wanted).await?;
+        self.list_bucket_range(timeline, wanted).await
+    }
+
+    /// Returns a filter for the local segments of `timeline` that count, but have not been listed. Returns `None` if
+    /// the whole timeline was listed at once.
+    pub(super) fn unlisted_locally(&self, timeline: &Timeline) -> Option<impl Fn(&SegmentName) -> bool + Send + use<>> {
+        let listed = self.listed_locally.get(timeline)?.clone();
+        let ends = self.local_ends.iter().filter(|end| end.timeline == *timeline);
+        let end = ends.map(|end| end.revision).min().unwrap_or(i64::MAX);
+        Some(move |name: &SegmentName| name.last <= end && !listed.iter().any(|range| overlaps(name, range)))
+    }
+
+    async fn list_local_range(&mut self, timeline: &Timeline, wanted: &RangeInclusive<i64>) -> Result<(), AppError> {
+        let Some(is_unlisted) = self.unlisted_locally(timeline) else { return Ok(()) };
+        let listed = self.listed_locally.entry(timeline.clone()).or_default();
+        if unlisted(wanted, listed).is_empty() {
+            return Ok(());
+        }
+
+        let local = self.local.clone();
+        let of = timeline.clone();
+        let range = wanted.clone();
+        let found =
+            blocking(move || local.segments_where(&of, |name| overlaps(name, &range) && is_unlisted(name))).await??;
+        listed.push(wanted.clone());
+        self.add_segments(found)
+    }
+
+    /// Checks segments that have just been listed, and adds those that count.
+    fn add_segments(&mut self, found: Vec<StoredSegment>) -> Result<(), AppError> {
+        let checked = self.check.split(found);
+        self.facts.index.segments.extend(checked.index.segments);
+
+        let named: HashSet<&String> = self.ignored.iter().map(|file| &file.shown).collect();
+        let new: Vec<_> = checked.doubts.into_iter().filter(|file| !named.contains(&file.shown)).collect();
+        self.ignored.extend(new.into_iter().take(MAX_IGNORED_FILES.saturating_sub(self.ignored.len())));
+
+        Ok(check_segment_count(self.facts.index.segments.len())?)
+    }
+
+    async fn list_bucket_range(&mut self, timeline: &Timeline, wanted: &RangeInclusive<i64>) -> Result<(), AppError> {
         let Some(bucket) = self.bucket.clone() else { return Ok(()) };
         let Some(listed) = self.listed.get(timeline).cloned() else { return Ok(()) };
 
         for range in unlisted(wanted, &listed) {
             // Neighbouring ranges share the segments that straddle their border.
-            let is_listed = |segment: &StoredSegment| {
-                listed.iter().any(|other| segment.name.last >= *other.start() && segment.name.first <= *other.end())
-            };
+            let is_listed = |segment: &StoredSegment| listed.iter().any(|other| overlaps(&segment.name, other));
 
             let mut pages = bucket.pages(timeline, *range.start());
             let mut is_past = false;
             while !is_past && let Some(mut page) = pages.next().await? {
                 is_past = page.last().is_some_and(|segment| segment.name.first > *range.end());
                 page.retain(|segment| segment.name.first <= *range.end() && !is_listed(segment));
-
-                let checked = self.check.split(page);
-                self.facts.index.segments.extend(checked.index.segments);
-                check_segment_count(self.facts.index.segments.len())?;
-
-                let named: HashSet<&String> = self.ignored.iter().map(|file| &file.shown).collect();
-                let new: Vec<_> = checked.doubts.into_iter().filter(|file| !named.contains(&file.shown)).collect();
-                self.ignored.extend(new.into_iter().take(MAX_IGNORED_FILES.saturating_sub(self.ignored.len())));
+                self.add_segments(page)?;
             }
 
             self.listed.entry(timeline.clone()).or_default().push(range);
@@ -80,7 +118,7 @@ impl Catalog {
 
     /// Lists the segments after the newest base of each timeline. They are only missing if a base was ignored later.
     pub(super) async fn list_tails(&mut self) -> Result<(), AppError> {
-        for timeline in self.listed.keys().cloned().collect::<Vec<_>>() {
+        for timeline in self.listed.keys().chain(self.listed_locally.keys()).cloned().collect::<Vec<_>>() {
             if let Some(tail) = self.intervals(&timeline).tail() {
                 self.list_range(&timeline, &tail).await?;
             }
@@ -95,7 +133,7 @@ impl Catalog {
         let index = ArchiveIndex { segments: Vec::new(), bases };
         for timeline in self.listed.keys().cloned().collect::<Vec<_>>() {
             if let Some(tail) = BaseIntervals::of(&index, &timeline).tail() {
-                self.list_range(&timeline, &tail).await?;
+                self.list_bucket_range(&timeline, &tail).await?;
             }
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! Lists the stores for a catalog. In a bucket, it reads the records, the manifests, and each timeline's segments after
-//! its newest base, so the work does not grow with the age of the archive.
+//! Lists the stores for a catalog. It reads the records, the manifests, and each timeline's segments after its newest
+//! base, so the work does not grow with the age of the archive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -31,6 +31,8 @@ const MAX_BASELESS_SEGMENTS: usize = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct LocalFiles {
     pub listing: UncheckedListing,
+    /// The revision at which `listing` begins, for each timeline that it only has the newest segments of.
+    pub starts: BTreeMap<Timeline, i64>,
     pub records: Vec<RecordFile>,
     /// The marks in the data directory, whose records may not have been written yet.
     pub own_marks: Vec<DoubtMark>,
@@ -43,7 +45,7 @@ pub(super) fn list_local(dirs: &[PathBuf], data: &DataDir) -> Result<LocalFiles,
     let mut files = LocalFiles { own_marks: agreement_file::load(data).marks, ..LocalFiles::default() };
     for dir in dirs {
         let snapshots = if files.directories.is_empty() {
-            files.listing = LocalArchive(dir.clone()).list_unchecked()?;
+            (files.listing, files.starts) = LocalArchive(dir.clone()).list_recent()?;
             let ordinary = files.listing.snapshots.iter().filter(|found| !found.is_archive_base);
             ordinary.map(|found| found.listed.clone()).collect()
         } else {
@@ -63,8 +65,12 @@ pub(super) fn list_local(dirs: &[PathBuf], data: &DataDir) -> Result<LocalFiles,
 }
 
 /// Drops what this server recorded on a timeline after its cluster had diverged from it. From there on, the timeline
-/// belongs to the other writer, whose files are in the bucket.
-pub(super) fn drop_diverged<'a>(local: &mut UncheckedListing, records: impl Iterator<Item = &'a RecordFile>) {
+/// belongs to the other writer, whose files are in the bucket. Returns the points after which it has dropped the files.
+pub(super) fn drop_diverged<'a>(
+    local: &mut UncheckedListing,
+    records: impl Iterator<Item = &'a RecordFile>,
+) -> Vec<ArchivePoint> {
+    let mut ends = Vec::new();
     for record in records.map(|file| &file.record).filter(|record| record.divergence.is_some()) {
         let bases = local.snapshots.iter().filter_map(|found| Some(&found.base.as_ref()?.timeline));
         let is_own =
@@ -73,12 +79,14 @@ pub(super) fn drop_diverged<'a>(local: &mut UncheckedListing, records: impl Iter
             continue;
         }
 
-        let Some(ArchivePoint { timeline, revision }) = &record.parent else { continue };
+        let Some(end @ ArchivePoint { timeline, revision }) = &record.parent else { continue };
+        ends.push(end.clone());
         local.segments.retain(|one| one.name.timeline != *timeline || one.name.last <= *revision);
         local.snapshots.retain(|one| {
             one.base.as_ref().is_none_or(|base| base.timeline != *timeline || base.revision <= *revision)
         });
     }
+    ends
 }
 
 /// The files in a bucket, before their signatures have been checked.

@@ -19,6 +19,7 @@ use quorate_config::{ClientUrl, Config, Datastore, ProblemKind};
 use quorate_etcd::child::handle::ChildState;
 use quorate_etcd::child::output;
 use quorate_etcd::settings::ListenAddresses;
+use quorate_plan::client_access::ClientAccess;
 use quorate_plan::cluster_health;
 use quorate_plan::cluster_health::QuorumStatus;
 use quorate_plan::command::CliInvocation;
@@ -26,6 +27,7 @@ use quorate_plan::condition::HealthCondition;
 use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::health::{HealthAssessment, undone_writes_warning};
 use quorate_plan::member_faults::MemberStall;
+use quorate_plan::server_setup::{self, ServerSetup};
 use quorate_plan::upgrade;
 use quorate_recovery::drill::record::DrillRecord;
 use quorate_services::client_certs::ClientCertStatus;
@@ -33,7 +35,7 @@ use quorate_services::cluster::poll::ServersView;
 use quorate_services::disk_sample::DiskSample;
 use quorate_services::etcd_health::EtcdHealth;
 use quorate_services::snapshots::archive::users;
-use quorate_services::snapshots::bucket_watch::figure::at_risk;
+use quorate_services::snapshots::bucket_watch::figure::{at_risk, own_place, own_uploads};
 use quorate_services::snapshots::timelines;
 use quorate_services::state::ServerState;
 use quorate_services::{auth_bypass, condition, exported_certs, token_copy};
@@ -86,10 +88,24 @@ pub async fn status(State(state): State<Arc<ServerState>>, RawQuery(query): RawQ
     status.warnings.extend(undone_writes_warnings(&status, invocation));
     status.warnings.extend(state.snapshots.backup_warnings());
 
+    let others = view.iter().flat_map(|view| view.statuses.values());
+    let others: Vec<_> = others.filter_map(|other| Some((other.node.as_str(), other.setup.as_ref()?))).collect();
+    status.warnings.extend(server_setup::differences(&own_setup(&state, &status), &others));
+
     status.incidents = state.incidents.incidents();
     status.space = state.space.outlook();
     status.maintenance = state.maintenance_mode.current().await;
     stream::respond(Ok(status))
+}
+
+fn own_setup(state: &ServerState, status: &ServerStatus) -> ServerSetup {
+    let has_urls = |access| status.client_listeners.iter().any(|listener| listener.access == access);
+    ServerSetup {
+        uploads: own_uploads(&state.snapshots.settings()),
+        bucket: own_place(&state.snapshots),
+        has_password_urls: has_urls(ClientAccess::Password),
+        has_open_urls: has_urls(ClientAccess::Open),
+    }
 }
 
 /// Returns a note for each old data directory with writes that an undo has discarded.
@@ -108,7 +124,8 @@ pub async fn own_status(State(state): State<Arc<ServerState>>) -> JsonResponse<S
     let status = build_own_status(&state, &sample).await;
     let bucket_check = state.snapshots.bucket.own_check();
     let evidence = Some(state.incidents.journal.evidence());
-    stream::respond(Ok(ServerStatus { bucket_check, member_faults: Some(faults), evidence, ..status }))
+    let setup = Some(own_setup(&state, &status));
+    stream::respond(Ok(ServerStatus { bucket_check, setup, member_faults: Some(faults), evidence, ..status }))
 }
 
 /// `GET /v1/diagnostics`: returns this server's part of `quorate doctor --report`.
@@ -215,6 +232,7 @@ pub(super) fn build_status(
         archive,
         at_risk: Some(at_risk(&state.snapshots, &state.view)),
         bucket_check: None,
+        setup: None,
         member_faults: None,
         evidence: None,
         incidents: Vec::new(),

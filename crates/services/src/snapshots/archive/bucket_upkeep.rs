@@ -4,12 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_base::clock;
+use quorate_base::error::diagnostic;
 use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::log_failure;
 use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot};
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::retention::is_pruning_overdue;
 use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
 use quorate_snapshot::catalog::Catalog;
+use quorate_snapshot::catalog::outline::OutlineEffort;
 use quorate_snapshot::store::locate::SnapshotLocator;
 use quorate_snapshot::store::s3::upload::MultipartState;
 
@@ -18,6 +22,12 @@ use crate::snapshots::manage::stores;
 use crate::snapshots::service::SnapshotService;
 use crate::snapshots::uploads::attempt::abort_left_uploads;
 use crate::snapshots::uploads::queue::MultipartUpload;
+
+#[derive(Debug, thiserror::Error)]
+#[error("the bucket still lists files whose retention ended more than a day ago, although they were deleted")]
+struct PruningOverdue;
+
+diagnostic!(PruningOverdue => ArchiveNotPruned("test the object store: quorate etcd-snapshot s3-check"));
 
 /// The files of this cluster's history in the bucket.
 pub(super) struct BucketSurvey {
@@ -56,6 +66,7 @@ pub(super) async fn survey(
     bucket: BucketArchive,
     timeline: Timeline,
     retention_ms: Option<u64>,
+    effort: OutlineEffort,
 ) -> Result<BucketSurvey, AppError> {
     abort_left_uploads(&service, &bucket.0.bucket).await;
     let mut catalog = open_catalog(&service, &bucket, &timeline).await?;
@@ -67,8 +78,15 @@ pub(super) async fn survey(
         prune_failure =
             catalog.prune_bucket(&catalog.prunable(), retention_ms).await.err().map(|failure| failure.to_report());
         catalog = open_catalog(&service, &bucket, &timeline).await?;
+
+        let now_ms = clock::unix_millis(clock::now());
+        if catalog.prunable().contains(&timeline)
+            && is_pruning_overdue(&catalog.facts.index, &timeline, now_ms, retention_ms)
+        {
+            prune_failure.get_or_insert_with(|| ErrorReport::of(&PruningOverdue));
+        }
     }
-    let index = catalog.outline(own_timelines(&catalog)).await?;
+    let index = catalog.outline(own_timelines(&catalog), effort).await?;
     Ok(BucketSurvey { index, cold_bases: catalog.cold_bases(), is_enforced: catalog.is_enforced, prune_failure })
 }
 

@@ -115,7 +115,7 @@ async fn compare_files(
     }
 
     let config = service.settings();
-    let local = service.archive.state.borrow().index.clone();
+    let local = service.archive.state.borrow().outlined_before(timeline, first_revision(&listed.index, timeline));
     let mut found = TimelineAgreement::Unknown;
 
     for segment in newest_of_others(&listed.index, &local, timeline) {
@@ -139,6 +139,10 @@ async fn compare_files(
         });
     }
     Ok(found)
+}
+
+fn first_revision(listed: &ArchiveIndex, timeline: &Timeline) -> i64 {
+    listed.segments_of(timeline).map(|segment| segment.name.first).min().unwrap_or(i64::MAX)
 }
 
 /// Returns the newest segments in `listed` that are not copies of `local` segments.
@@ -208,7 +212,7 @@ pub(crate) fn leave_timeline(service: &SnapshotService, timeline: &Timeline) {
 pub(super) fn has_copied_segment(service: &SnapshotService, listed: &ArchiveIndex, timeline: &Timeline) -> bool {
     let state = service.archive.state.borrow();
     let agreed = state.agreed.as_ref().map_or(0, |point| point.revision);
-    let others = newest_of_others(listed, &state.index, timeline);
+    let others = newest_of_others(listed, &state.outlined_before(timeline, first_revision(listed, timeline)), timeline);
     others.iter().any(|segment| segment.name.last > agreed && is_own_name(service, &segment.name.writer))
 }
 

@@ -185,7 +185,10 @@ impl<'a> Recorder<'a> {
         let listing = blocking(move || {
             save::prepare_own_dir(&here.0)?;
             here.sweep()?;
-            Ok::<_, AppError>(here.list_without(marks)?.of_cluster(&identity))
+            let mut listing = here.list_without(marks)?.of_cluster(&identity);
+            listing.index.segments.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+            listing.index.segments.shrink_to_fit();
+            Ok::<_, AppError>(listing)
         });
         let listing = listing.await??;
         log_ignored(&listing.doubts);
@@ -299,12 +302,10 @@ impl<'a> Recorder<'a> {
         let oldest = self.waiting.front().unwrap_or(&self.segment);
         let waiting_ms = (oldest.size() > 0).then(|| oldest.name().first_ms);
         let is_catching_up = stored.name.last < self.backlog_end;
-        self.service.archive.update(|state| {
-            state.position = Some(ArchivePoint { timeline: stored.name.timeline.clone(), revision: stored.name.last });
+        self.service.archive.add_segment(stored, |state| {
             let since_ms = if is_catching_up { state.local.behind_since_ms } else { None };
             state.local.behind_since_ms = since_ms.or(waiting_ms);
             state.local.failure = None;
-            state.index.segments.push(stored);
         });
         self.start_write();
         Ok(())

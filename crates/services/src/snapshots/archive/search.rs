@@ -25,6 +25,7 @@ use crate::snapshots::manage;
 use crate::snapshots::service::SnapshotService;
 
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
+const REVISIONS_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_LISTED_REVISIONS: usize = 50;
 /// A key name is cut after this many bytes.
 const MAX_KEY_BYTES: usize = 256;
@@ -62,7 +63,9 @@ async fn search_stores(
     let mut reader = ArchiveReader::open(&locator).await?;
 
     let mut response = ArchiveSearchResponse::default();
-    if let Ok(history) = reader.select(None, "the archive") {
+    if let Some(query) = request.changes.as_ref().filter(|query| !query.revisions.is_empty()) {
+        list_revisions(&mut reader, query, &mut response).await?;
+    } else if let Ok(history) = reader.select(None, "the archive") {
         let index = reader.catalog.restorable_outline(|timeline| history.contains(timeline)).await?;
         response.windows = index.windows();
         response.is_current = position.is_some_and(|position| contains(&response.windows, &position));
@@ -261,6 +264,27 @@ async fn list_changes(
     // The search has dropped the damaged segments from the index, so these windows do not rely on them.
     let windows = all_windows(&reader.catalog.seen());
     response.changes = found.iter().take(MAX_LISTED_REVISIONS).map(|one| to_listed(one, &windows)).collect();
+    Ok(())
+}
+
+/// Lists the changes of the revisions that `query` names, without searching the revisions between them.
+async fn list_revisions(
+    reader: &mut ArchiveReader,
+    query: &ChangeQuery,
+    response: &mut ArchiveSearchResponse,
+) -> Result<(), AppError> {
+    let deadline = tokio::time::Instant::now() + REVISIONS_TIMEOUT;
+    let prefix = unescape_key(&query.prefix);
+
+    let mut found = Vec::new();
+    for &revision in query.revisions.iter().take(MAX_LISTED_REVISIONS) {
+        let filter = ChangeFilter { prefix: prefix.clone(), revisions: revision..=revision, ..ChangeFilter::default() };
+        let Ok(list) = tokio::time::timeout_at(deadline, Box::pin(reader.changes(&filter))).await else { break };
+        found.extend(list?.revisions);
+    }
+
+    let windows = all_windows(&reader.catalog.seen());
+    response.changes = found.iter().map(|one| to_listed(one, &windows)).collect();
     Ok(())
 }
 

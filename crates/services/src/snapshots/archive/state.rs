@@ -5,18 +5,22 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_api::archive::{ArchiveStatus, ArchiveStoreStatus};
-use quorate_base::error::ErrorReport;
+use quorate_base::error::{AppError, ErrorReport};
+use quorate_base::job::blocking;
 use quorate_base::{clock, faults};
 use quorate_config::SnapshotConfig;
 use quorate_etcd::changes::ClusterHead;
-use quorate_plan::archive::index::{ArchiveIndex, ArchiveWindow};
+use quorate_plan::archive::index::{ArchiveIndex, ArchiveWindow, StoredSegment};
 use quorate_plan::archive::name::{SegmentName, Timeline};
+use quorate_plan::archive::outline::IndexOutline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::archive::space::ArchiveDisk;
 use quorate_plan::archive::timing::ClockReading;
 use quorate_plan::archive::users::AuthVersion;
+use quorate_plan::doubt::DoubtMark;
 use quorate_plan::health::{ArchiveDelay, ArchiveFacts};
-use quorate_snapshot::archive::listing::{IgnoredFile, describe_ignored};
+use quorate_snapshot::archive::listing::{IgnoredFile, KnownFiles, describe_ignored, first_signed_parts};
+use quorate_snapshot::protection::keyring::BackupKeys;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -31,8 +35,6 @@ const MAX_DELAY: Duration = Duration::from_secs(180);
 pub(super) struct StoreState {
     pub windows: Vec<ArchiveWindow>,
     pub bytes: u64,
-    /// The size without the bases.
-    pub segment_bytes: u64,
     /// The highest revision of each timeline, whether or not it can be restored.
     pub last_revisions: BTreeMap<Timeline, i64>,
     /// The time of the oldest change that is not stored, in Unix milliseconds.
@@ -46,7 +48,6 @@ impl StoreState {
     pub(super) fn describe(&mut self, index: &ArchiveIndex) {
         self.windows = index.windows();
         self.bytes = index.size();
-        self.segment_bytes = index.segments.iter().map(|segment| segment.size).sum();
         let last = |timeline: &Timeline| Some((timeline.clone(), index.last_revision(timeline)?));
         self.last_revisions = index.timelines().into_iter().filter_map(last).collect();
     }
@@ -71,6 +72,8 @@ pub(super) struct ArchiveState {
     pub dir: PathBuf,
     /// This cluster's files in the local archive.
     pub index: ArchiveIndex,
+    /// The outline of `index`. Work that is done for every segment uses it, because `index` has a week of segments.
+    pub outline: IndexOutline,
     /// True if `index` only has validly signed files.
     pub is_enforced: bool,
     /// The last revision that is stored, or after which recording has begun.
@@ -100,6 +103,8 @@ pub(super) struct ArchiveState {
     pub baseless_since_ms: Option<u64>,
     pub base_failure: Option<ErrorReport>,
     pub bucket: StoreState,
+    /// When the base was taken that is to replace an old base in the bucket, in Unix milliseconds.
+    pub replacement_base_ms: Option<u64>,
     pub is_uploading: bool,
     /// The version of etcd's users and roles, and when it was read.
     pub users: Option<(AuthVersion, Instant)>,
@@ -127,6 +132,21 @@ pub(super) struct FailingUpload {
 }
 
 impl ArchiveState {
+    /// Returns the index with an outline in place of its segments.
+    pub(super) fn outlined(&self) -> ArchiveIndex {
+        self.outline.condense(&self.index, |_| false)
+    }
+
+    /// Returns the index with an outline in place of the hours that end before `revision`.
+    pub(super) fn outlined_before(&self, timeline: &Timeline, revision: i64) -> ArchiveIndex {
+        self.outline.condense(&self.index, |entry| entry.timeline == *timeline && entry.last >= revision)
+    }
+
+    /// Returns the index with an outline in place of its segments, except in the hours that have one of `revisions`.
+    pub(super) fn outlined_except(&self, revisions: &[i64]) -> ArchiveIndex {
+        self.outline.condense(&self.index, |entry| revisions.iter().any(|revision| entry.contains(*revision)))
+    }
+
     /// Records that the index lacks some of the changes up to `head`, if it does.
     pub(super) fn note_backlog(&mut self, head: &ClusterHead) {
         let timeline = self.index.timelines().into_iter().rfind(|timeline| timeline.cluster_id == head.cluster_id);
@@ -248,8 +268,32 @@ impl ArchiveService {
     pub(super) fn update(&self, change: impl FnOnce(&mut ArchiveState)) {
         self.state.send_modify(|state| {
             change(state);
-            state.local.describe(&state.index);
+            state.outline = IndexOutline::of(&state.index);
+            state.local.describe(&state.outlined());
         });
+    }
+
+    /// Appends a segment to the index, advances the position, applies `change`, and wakes the loops.
+    pub(super) fn add_segment(&self, stored: StoredSegment, change: impl FnOnce(&mut ArchiveState)) {
+        self.state.send_modify(|state| {
+            state.position = Some(ArchivePoint { timeline: stored.name.timeline.clone(), revision: stored.name.last });
+            state.outline.push(&stored);
+            state.index.segments.push(stored);
+            change(state);
+            state.local.describe(&state.outlined());
+        });
+    }
+
+    /// Returns what the local index shows about the signatures, for a listing that only has the bases.
+    pub(super) async fn known_files(&self, marks: Vec<DoubtMark>) -> Result<KnownFiles, AppError> {
+        if !self.state.borrow().is_enforced {
+            return Ok(KnownFiles { marks, ..KnownFiles::default() });
+        }
+
+        let keys = blocking(BackupKeys::load).await?;
+        let state = self.state.borrow();
+        let segments = first_signed_parts(state.outline.parts(&state.index).map(|(_, part)| part), &keys);
+        Ok(KnownFiles { is_enforced: true, segments, marks })
     }
 
     /// Returns the timeline that a snapshot belongs to if it is taken now.
@@ -370,15 +414,18 @@ impl ArchiveService {
         let bucket = delay(state.bucket.behind_since_ms, bucket_lag, state.bucket.failure.as_ref())
             .or_else(|| state.users_upload.as_ref().and_then(users));
 
+        // Without a newer base, the bucket can still restore everything, but nothing after its old base ever expires.
+        let unsent_base =
+            if bucket.is_none() { delay(state.replacement_base_ms, 0, state.bucket.failure.as_ref()) } else { None };
+        let unpruned = state.bucket.prune_failure.clone().or(unsent_base.and_then(|delay| delay.failure));
+
         ArchiveFacts {
             local: delay(state.local.behind_since_ms, local.lag_seconds, state.local.failure.as_ref()),
             base: delay(baseless_since_ms, local.age_seconds, state.base_failure.as_ref()),
             bucket: if config.uploads_archive() { bucket } else { None },
             low_disk: if config.archive.is_on { state.low_disk.map(|disk| (state.dir.clone(), disk)) } else { None },
-            bucket_bytes: if config.uploads_archive() { state.bucket.segment_bytes } else { 0 },
-            max_bytes: config.archive.max_size,
             local_prune_failure: state.local.prune_failure.clone(),
-            bucket_prune_failure: if config.uploads_archive() { state.bucket.prune_failure.clone() } else { None },
+            bucket_prune_failure: if config.uploads_archive() { unpruned } else { None },
         }
     }
 }

@@ -55,10 +55,7 @@ pub(super) async fn store(service: &Arc<SnapshotService>, ended: EndedRecording)
     let segment = blocking(move || read_tail(&data, segment)).await??;
     if segment.size() > 0 {
         let stored = writer.write(segment, reserved_bytes(service)).await?;
-        service.archive.update(|state| {
-            state.position = Some(ArchivePoint { revision: stored.name.last, ..end });
-            state.index.segments.push(stored);
-        });
+        service.archive.add_segment(stored, |_| {});
     }
     Ok(())
 }

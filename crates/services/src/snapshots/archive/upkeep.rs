@@ -3,7 +3,7 @@
 //! A base is saved in the background. Any other operation that needs the database lock cancels it, so the archive never
 //! makes a command fail or wait for long.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -12,14 +12,14 @@ use quorate_base::error::{AppError, ErrorCode, ErrorReport, ReportDeduplicator};
 use quorate_base::job::blocking;
 use quorate_base::{clock, faults, host, log_failure};
 use quorate_config::SnapshotConfig;
-use quorate_plan::archive::index::{ArchiveIndex, ArchiveWindow};
+use quorate_plan::archive::index::{ArchiveIndex, ArchiveWindow, StoredSegment};
 use quorate_plan::archive::name::Timeline;
-use quorate_plan::archive::retention::{ArchiveLimits, BaseReason, base_needed, prune};
+use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::archive::retention::{ArchiveLimits, BaseReason, base_needed, prune, prune_outlined};
 use quorate_plan::archive::space::{ArchiveDisk, periods_given_up, prune_for_space};
 use quorate_plan::archive::trust;
 use quorate_plan::archive::users::{AuthVersion, is_newly_enabled, pause_after_base};
 use quorate_plan::doubt::{has_base_since_marks, last_found_ms};
-use quorate_snapshot::archive::listing::KnownFiles;
 use quorate_snapshot::archive::store::LocalArchive;
 use quorate_snapshot::share;
 use quorate_snapshot::store::SnapshotStore as _;
@@ -40,6 +40,9 @@ const PENDING_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_BASE_INTERVAL: Duration = Duration::from_secs(600);
 /// How often the files outside the index are checked for expiry. While the archive is off, that applies to all files.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+/// The number of segments that one scan looks for on disk. With the defaults, each is checked within about two hours.
+const NEWEST_SCANNED_SEGMENTS: usize = 100;
+const OLDER_SCANNED_SEGMENTS: usize = 1000;
 
 /// Where and how a base is saved.
 #[derive(PartialEq, Eq)]
@@ -66,6 +69,7 @@ struct Upkeep {
     prune_failure: Option<ErrorReport>,
     /// When the segments on disk were last compared with the index.
     scanned: Option<Instant>,
+    scans: usize,
     /// Since when the disk has been reported as low.
     low_since: Option<Instant>,
     /// True if recording has been paused for lack of space since the last base. A resulting gap gets its base at once.
@@ -157,11 +161,7 @@ async fn expire(service: &SnapshotService, config: &SnapshotConfig) -> Result<()
 pub(super) async fn refresh_bases(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
     let here = local.clone();
     let identity = archive_owner(service);
-    let marks = service.context.agreement.marks();
-    let known = {
-        let state = service.archive.state.borrow();
-        KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone(), marks }
-    };
+    let known = service.archive.known_files(service.context.agreement.marks()).await?;
     let bases =
         blocking(move || here.list_bases(&known).map(|listing| listing.of_cluster(&identity).index.bases)).await??;
     if service.archive.state.borrow().index.bases != bases {
@@ -170,37 +170,53 @@ pub(super) async fn refresh_bases(service: &SnapshotService, local: &LocalArchiv
     Ok(())
 }
 
-/// Drops the segments from the index that someone has deleted, so that the gap is reported and gets a new base.
-async fn forget_deleted_segments(service: &SnapshotService, local: &LocalArchive) -> Result<(), AppError> {
-    let here = local.clone();
-    let mut known = service.archive.state.borrow().index.segments.clone();
-    let deleted = blocking(move || {
-        share::check(&here.0)?;
-        known.retain(|segment| here.segment_path(&segment.name).try_exists().is_ok_and(|exists| !exists));
-        Ok::<_, AppError>(known.into_iter().map(|segment| segment.name).collect::<HashSet<_>>())
-    });
-    let deleted = deleted.await??;
-    if !deleted.is_empty() {
-        service.archive.update(|state| state.index.segments.retain(|segment| !deleted.contains(&segment.name)));
+/// Drops the segments from the index that someone has deleted, so that the gap is reported and gets a new base. Each
+/// `scan` checks the newest segments and another share of the rest, and only checks all if any of those is gone.
+async fn forget_deleted_segments(service: &SnapshotService, local: &LocalArchive, scan: usize) -> Result<(), AppError> {
+    let sample = {
+        let segments = &service.archive.state.borrow().index.segments;
+        let (older, newest) = segments.split_at(segments.len().saturating_sub(NEWEST_SCANNED_SEGMENTS));
+        let stride = older.len().div_ceil(OLDER_SCANNED_SEGMENTS).max(1);
+        older.iter().skip(scan % stride).step_by(stride).chain(newest).cloned().collect()
+    };
+    if find_deleted(local, sample).await?.is_empty() {
+        return Ok(());
     }
+
+    let all = service.archive.state.borrow().index.segments.clone();
+    let deleted = ArchiveIndex { segments: find_deleted(local, all).await?, bases: Vec::new() };
+    service.archive.update(|state| forget(&mut state.index, &deleted));
     Ok(())
+}
+
+async fn find_deleted(local: &LocalArchive, mut segments: Vec<StoredSegment>) -> Result<Vec<StoredSegment>, AppError> {
+    let local = local.clone();
+    blocking(move || {
+        share::check(&local.0)?;
+        segments.retain(|segment| local.segment_path(&segment.name).try_exists().is_ok_and(|exists| !exists));
+        Ok(segments)
+    })
+    .await?
 }
 
 impl Upkeep {
     async fn round(&mut self, service: &Arc<SnapshotService>, config: &SnapshotConfig) -> Result<(), AppError> {
         let archive = &service.archive;
         let local = LocalArchive(config.place(&service.context.data));
-        if self.scanned.is_none_or(|at| at.elapsed() >= faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", IDLE_INTERVAL))
-        {
+        let scan_interval = faults::tunable("QUORATE_TEST_ARCHIVE_LIST_MS", IDLE_INTERVAL);
+        let is_scan_due = self.scanned.is_none_or(|at| at.elapsed() >= scan_interval);
+        if is_scan_due {
             self.scanned = Some(Instant::now());
-            forget_deleted_segments(service, &local).await?;
+            self.scans = self.scans.wrapping_add(1);
+            forget_deleted_segments(service, &local, self.scans).await?;
         }
+
         // Nothing can be pruned without the list of bases.
         refresh_bases(service, &local).await.inspect_err(|failure| self.prune_failure = Some(failure.to_report()))?;
         let disk = self.check_disk(service, &local).await?;
         let limits = ArchiveLimits { retention_ms: config.archive.retention_ms(), max_bytes: config.archive.max_size };
         let pruned = async {
-            prune_local(service, &local, limits).await?;
+            prune_local(service, &local, limits, is_scan_due).await?;
             self.make_room(service, &local).await
         };
         let pruned = pruned.await;
@@ -214,12 +230,14 @@ impl Upkeep {
     /// Measures the free space, and reports it to the health checks if it is low.
     async fn check_disk(&mut self, service: &SnapshotService, local: &LocalArchive) -> Result<ArchiveDisk, AppError> {
         let dir = local.0.clone();
-        let free = blocking(move || host::free_bytes(&dir)).await?.unwrap_or(u64::MAX);
+        let usage = blocking(move || host::disk::disk_usage(&dir)).await?.ok();
+        let free = usage.map_or(u64::MAX, |usage| usage.free);
+        let free_inodes = usage.and_then(|usage| usage.free_inodes);
         let failure = service.archive.state.borrow().local.failure.as_ref().map(|failure| failure.code);
         let has_refused_write = failure == Some(ErrorCode::NoSpace);
-        let disk = ArchiveDisk { free, reserve: reserved_bytes(service), has_refused_write };
+        let disk = ArchiveDisk { free, reserve: reserved_bytes(service), free_inodes, has_refused_write };
         self.low_since = disk.is_low().then(|| self.low_since.unwrap_or_else(Instant::now));
-        self.was_paused |= has_refused_write || disk.shortfall().is_some();
+        self.was_paused |= has_refused_write || disk.is_paused();
         service.archive.note(|state| state.low_disk = disk.is_low().then_some(disk));
         Ok(disk)
     }
@@ -229,7 +247,13 @@ impl Upkeep {
         let Some(since) = self.low_since else { return Ok(()) };
         // The files that have just expired may already have made enough room.
         let disk = self.check_disk(service, local).await?;
-        let Some((index, current)) = disk.shortfall().and_then(|_| prunable_files(service)) else { return Ok(()) };
+        if !disk.is_paused() {
+            return Ok(());
+        }
+
+        let Some((current, prunable)) = prunable_timelines(service) else { return Ok(()) };
+        let mut index = service.archive.state.borrow().index.clone();
+        index.retain_timelines(|timeline| prunable.contains(timeline));
         let warned_for = since.elapsed() + faults::tunable("QUORATE_TEST_ARCHIVE_WARNED_MS", Duration::ZERO);
         let Some(pruned) = prune_for_space(&index, &current, disk, warned_for) else { return Ok(()) };
         let mut kept = index.clone();
@@ -260,17 +284,17 @@ impl Upkeep {
                 return Ok(());
             }
             let Some(position) = state.position.as_ref() else { return Ok(()) };
-            (
-                position.timeline.clone(),
-                base_needed(&state.index, &position.timeline, position.revision, now_ms, limits, is_encrypted),
-            )
+            let ArchivePoint { timeline, revision } = position;
+            let newest_base = state.index.bases_of(timeline).map(|base| base.revision).max();
+            let index = state.outlined_except(newest_base.as_slice());
+            (timeline.clone(), base_needed(&index, timeline, *revision, now_ms, limits, is_encrypted))
         };
 
         let is_missing = reason == Some(BaseReason::Missing);
         archive.note(|state| state.baseless_since_ms = is_missing.then(|| state.baseless_since_ms.unwrap_or(now_ms)));
 
         let place = BaseTarget { local: local.clone(), timeline, is_encrypted };
-        let is_overdue = is_missing && self.was_paused && disk.shortfall().is_none();
+        let is_overdue = is_missing && self.was_paused && !disk.is_paused();
         let is_early =
             !is_overdue && self.next_base.as_ref().is_some_and(|(last, next)| *last == place && Instant::now() < *next);
         if is_early && self.failures > 0 {
@@ -315,7 +339,7 @@ impl Upkeep {
             Err(_) => SNAPSHOT_BACKOFF.nth_delay(self.failures).min(MIN_BASE_INTERVAL),
         };
         self.failures = if saved.is_ok() { 0 } else { self.failures.saturating_add(1) };
-        self.was_paused = disk.shortfall().is_some();
+        self.was_paused = disk.is_paused();
         self.next_base = Some((place, Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause)));
         let pause = pause_after_base(begun.elapsed()).min(MIN_BASE_INTERVAL);
         self.next_urgent_base = Some(Instant::now() + faults::tunable("QUORATE_TEST_ARCHIVE_BASE_MS", pause));
@@ -352,20 +376,21 @@ pub(super) async fn save_base(
     LocalStore(local.bases_dir()).remove(&[manifest.name]).await?.failed.map_or(Ok(None), Err)
 }
 
-/// Returns the local files of the timelines that this server may prune, and the timeline that is being written.
-fn prunable_files(service: &SnapshotService) -> Option<(ArchiveIndex, Timeline)> {
+/// Returns the timeline that is being written, and all timelines that this server may prune.
+fn prunable_timelines(service: &SnapshotService) -> Option<(Timeline, BTreeSet<Timeline>)> {
     let state = service.archive.state.borrow();
     let newest = || state.index.timelines().into_iter().max_by_key(|timeline| state.index.last_written_ms(timeline));
     let current = state.position.as_ref().map(|position| &position.timeline).or_else(newest)?.clone();
-    let mut index = state.index.clone();
-    let prunable = service.timelines.borrow().prunable.clone();
-    index.retain_timelines(|timeline| *timeline == current || prunable.contains(timeline));
-    Some((index, current))
+
+    let mut prunable = service.timelines.borrow().prunable.clone();
+    prunable.insert(current.clone());
+    Some((current, prunable))
 }
 
 fn forget(index: &mut ArchiveIndex, pruned: &ArchiveIndex) {
     let segments: HashSet<_> = pruned.segments.iter().map(|segment| &segment.name).collect();
-    index.segments.retain(|segment| !segments.contains(&segment.name));
+    let newest_ms = segments.iter().map(|name| name.last_ms).max();
+    index.segments.retain(|segment| Some(segment.name.last_ms) > newest_ms || !segments.contains(&segment.name));
     index.bases.retain(|base| !pruned.bases.contains(base));
 }
 
@@ -387,19 +412,36 @@ fn log_given_up(retained: &ArchiveIndex, kept: &ArchiveIndex, limit: &str) {
     }
 }
 
-/// Applies the retention period and the size limit.
-async fn prune_local(service: &SnapshotService, local: &LocalArchive, limits: ArchiveLimits) -> Result<(), AppError> {
-    let Some((index, current)) = prunable_files(service) else { return Ok(()) };
+/// Applies the retention period and the size limit. The limit on the number of files needs all segments, so it is only
+/// applied if `counts_files` is true.
+async fn prune_local(
+    service: &SnapshotService,
+    local: &LocalArchive,
+    limits: ArchiveLimits,
+    counts_files: bool,
+) -> Result<(), AppError> {
+    let Some((current, prunable)) = prunable_timelines(service) else { return Ok(()) };
     let now_ms = clock::unix_millis(clock::now());
-    let plan = prune(&index, Some(&current), now_ms, limits);
+    let decide = |limits: ArchiveLimits| {
+        let state = service.archive.state.borrow();
+        if counts_files && limits.has_too_many_files(&state.index) {
+            let mut index = state.index.clone();
+            index.retain_timelines(|timeline| prunable.contains(timeline));
+            return prune(&index, Some(&current), now_ms, limits);
+        }
+        prune_outlined(&state.index, &state.outline, |timeline| prunable.contains(timeline), &current, now_ms, limits)
+    };
+
+    let plan = decide(limits);
     let pruned = plan.pruned;
     if pruned.segments.is_empty() && pruned.bases.is_empty() {
         return Ok(());
     }
     if plan.is_limited_by_size {
-        let retained = prune(&index, Some(&current), now_ms, ArchiveLimits { max_bytes: u64::MAX, ..limits }).kept;
+        let retained = decide(ArchiveLimits { max_bytes: u64::MAX, ..limits }).kept;
         log_given_up(&retained, &plan.kept, "etcd-archive-max-size");
     }
+
     local.remove(pruned.clone()).await?;
     service.archive.update(|state| {
         forget(&mut state.index, &pruned);

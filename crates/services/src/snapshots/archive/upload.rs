@@ -66,7 +66,11 @@ pub(super) async fn run(
     // The leader takes over sooner if no server claims to be uploading.
     service.archive.note(|state| state.is_uploading = false);
     let config = service.settings();
-    let is_failing = service.archive.state.borrow().bucket.failure.is_some();
+    // The failure of a base that the bucket does not need leaves the bucket up to date.
+    let is_failing = {
+        let bucket = &service.archive.state.borrow().bucket;
+        bucket.failure.is_some() && bucket.behind_since_ms.is_some()
+    };
     // A failure is reported after the second attempt, which follows etcd's exit.
     if config.uploads_archive() && service.archive.state.borrow().position.is_some() {
         // The bucket may be back, and the comparison is the only step that needs etcd.

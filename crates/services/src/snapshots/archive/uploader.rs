@@ -22,9 +22,9 @@ use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::archive::retention::max_base_age_ms;
 use quorate_plan::archive::upload::{
-    MissingFiles, UploaderFacts, missing_files, should_upload, takeover_delay, vouched_changes,
+    MissingFiles, UploaderFacts, missing_outlined, outweighed_base, should_upload, takeover_delay, vouched_changes,
 };
-use quorate_plan::at_risk::check::ReportedCheck;
+use quorate_plan::at_risk::check::{ReportedCheck, SafePoint};
 use quorate_plan::doubt::{self, DoubtMark, has_base_since_marks};
 use quorate_plan::history::facts::BackupFacts;
 use quorate_snapshot::archive::error::ArchiveError;
@@ -32,6 +32,7 @@ use quorate_snapshot::archive::listing::KnownFiles;
 use quorate_snapshot::archive::protect::ProtectedSegment;
 use quorate_snapshot::archive::segment::SegmentFault;
 use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
+use quorate_snapshot::catalog::outline::OutlineEffort;
 use quorate_snapshot::protection::key_files;
 use quorate_snapshot::protection::keyring::{self, BackupKeys};
 use quorate_snapshot::protection::new_backup::BackupProtection;
@@ -58,7 +59,7 @@ const MIN_PAUSE: Duration = Duration::from_secs(15);
 const UPLOADS_PER_LIST_INTERVAL: u32 = 6;
 /// How many list intervals another server is given to upload a base, which may be large.
 const BASE_TAKEOVER_INTERVALS: u32 = 10;
-/// How often the whole archive is listed and pruned.
+/// How often the archive in the bucket is outlined and pruned.
 pub(super) const PRUNE_INTERVAL: Duration = Duration::from_secs(2 * 3600);
 /// How often a server that does not prune lists the whole archive, although no check has contradicted it.
 const OUTLINE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
@@ -173,6 +174,8 @@ pub(super) struct Uploader {
     learned: Instant,
     next_prune: Instant,
     next_outline: Instant,
+    /// The next outline is exact if a check has found that files are gone.
+    next_effort: OutlineEffort,
     /// The pruning and outlining of the bucket, which runs beside the uploads.
     surveying: JoinSet<Result<BucketSurvey, AppError>>,
     /// The number of segments that `index` had when the survey began, and its bases.
@@ -195,7 +198,10 @@ impl Uploader {
         log_ignored(&catalog.ignored);
 
         let is_own = bucket_upkeep::own_timelines(&catalog);
-        let outline = timeout(OUTLINE_TIMEOUT, Box::pin(catalog.outline(&is_own))).await.ok().transpose()?;
+        let outline = timeout(OUTLINE_TIMEOUT, Box::pin(catalog.outline(&is_own, OutlineEffort::Quick)))
+            .await
+            .ok()
+            .transpose()?;
         let is_outlined = outline.is_some();
         let cold_bases = catalog.cold_bases();
         let mut index = outline.unwrap_or(catalog.facts.index);
@@ -218,6 +224,7 @@ impl Uploader {
             next_outline: Instant::now() + if is_outlined { prune_interval(OUTLINE_INTERVAL) } else { Duration::ZERO },
             next_prune: Instant::now()
                 + if is_outlined { prune_interval(PRUNE_RETRY_INTERVAL) } else { Duration::ZERO },
+            next_effort: OutlineEffort::Quick,
             surveying: JoinSet::new(),
             before_survey: (0, Vec::new()),
             is_uploading: false,
@@ -247,7 +254,8 @@ impl Uploader {
         let state = service.archive.state.borrow();
         let current = state.position.as_ref().map(|position| &position.timeline);
         let mut all = MissingFiles::default();
-        let timelines = state.index.timelines();
+        let outlined = state.outlined();
+        let timelines = outlined.timelines();
         // On a timeline that the cluster has left, the bucket may have another writer's changes.
         let is_left = |one: &Timeline| {
             let mut all = timelines.iter().copied().chain(current);
@@ -257,11 +265,31 @@ impl Uploader {
             // After a mark, the bucket needs a base that no wrong member can have affected.
             let has_new_base = |index: &ArchiveIndex| has_base_since_marks(&self.marks, index, timeline);
             let max_age_ms = if has_new_base(&state.index) && !has_new_base(&self.index) { 0 } else { max_age_ms };
-            let missing = missing_files(&state.index, &self.index, timeline, is_current, max_age_ms);
+            let missing = missing_outlined(&state.index, &state.outline, &self.index, timeline, is_current, max_age_ms);
             all.segments.extend(missing.segments);
             all.base = missing.base;
+            all.has_older_base = missing.has_older_base && !self.cold_bases.iter().any(|base| base.is_archive_base);
         }
         all
+    }
+
+    /// Returns a base that the bucket does not need, but that shortens a recovery. Only the uploader sends it, because
+    /// every server has bases of its own.
+    fn shortcut_base(&self, service: &SnapshotService) -> Option<BaseSnapshot> {
+        let state = service.archive.state.borrow();
+        let timeline = &state.position.as_ref()?.timeline;
+        if !self.is_uploading {
+            return None;
+        }
+
+        let newest = |index: &ArchiveIndex, is_own: bool| {
+            let bases = index.bases_of(timeline).filter(|base| base.is_archive_base || !is_own);
+            bases.map(|base| base.revision).max()
+        };
+        let bucket = self.index.clone().without_bases(&self.cold_bases);
+        let theirs = newest(&bucket, false)?;
+        let ours = newest(&state.index, true).filter(|ours| *ours > theirs)?;
+        outweighed_base(&state.outlined_except(&[theirs, ours]), &bucket, timeline).cloned()
     }
 
     /// Returns the files with which this server replaces the doubtful files in the bucket. That falls to the first of
@@ -287,13 +315,15 @@ impl Uploader {
     }
 
     pub(super) fn publish(&self, service: &SnapshotService) {
-        let behind_since_ms = self.missing(service, true).oldest_ms();
+        let missing = self.missing(service, true);
+        let replacement = if missing.has_older_base { missing.base.as_ref() } else { None };
         service.archive.note(|state| {
             state.bucket.describe(&self.index);
             if !self.cold_bases.is_empty() {
                 state.bucket.windows = self.index.clone().without_bases(&self.cold_bases).windows();
             }
-            state.bucket.behind_since_ms = behind_since_ms;
+            state.bucket.behind_since_ms = missing.oldest_ms();
+            state.replacement_base_ms = replacement.map(|base| base.created_ms);
             state.is_uploading = self.is_uploading;
         });
     }
@@ -336,6 +366,7 @@ impl Uploader {
         let mut has_backlog = false;
         if self.is_uploading {
             self.start_base(service).await?;
+            self.send_base(service, self.shortcut_base(service)).await?;
             let current = self.missing(service, true).segments;
             let older = self.missing(service, false).segments;
             has_backlog = older.len() > MAX_BACKLOG_SEGMENTS;
@@ -351,16 +382,21 @@ impl Uploader {
         // The leader prunes in an idle cluster, which may have no uploader.
         let prunes = self.is_uploading || is_successor;
         let next_survey = if prunes { self.next_prune.min(self.next_outline) } else { self.next_outline };
-        if self.surveying.is_empty() && Instant::now() >= next_survey {
+        // Pruning has to wait for the upload of a base, whose end starts another round.
+        let can_survey =
+            self.surveying.is_empty() && (self.sending_base.is_empty() || Instant::now() >= self.next_outline);
+        if can_survey && Instant::now() >= next_survey {
             self.start_survey(service, timeline.clone(), prunes);
         }
 
-        if self.missing(service, true).base.is_none() && service.archive.state.borrow().users_upload.is_none() {
+        let wants_base = self.missing(service, true).base.is_some() || self.shortcut_base(service).is_some();
+        if !wants_base && service.archive.state.borrow().users_upload.is_none() {
             service.uploads.forget_failed_base();
         }
 
         let until_retry = service.uploads.base_failure().map(|(_, wait)| wait.max(upload_grace() / 5));
         let until_listing = self.next_listing(service, &timeline, true).map(|wait| wait.max(upload_grace() / 5));
+        let next_survey = if self.sending_base.is_empty() { next_survey } else { self.next_outline };
         let until_survey = self.surveying.is_empty().then(|| next_survey.saturating_duration_since(Instant::now()));
         Ok(if has_backlog {
             Duration::ZERO
@@ -378,16 +414,32 @@ impl Uploader {
         if self.missing(service, true) != MissingFiles::default() {
             // The other servers may have uploaded most of it, and may still be uploading.
             self.list(service, &timeline).await?;
-            self.start_base(service).await?;
-            self.upload_segments(service, self.missing(service, true).segments, MAX_CONCURRENT_UPLOADS).await?;
-            while let Some(sent) = self.sending_base.join_next().await {
-                self.record_base(service, sent);
+            if self.needs_base(service) {
+                self.start_base(service).await?;
             }
-            if let Some((failure, _)) = self.missing(service, true).base.and(service.uploads.base_failure()) {
+            self.upload_segments(service, self.missing(service, true).segments, MAX_CONCURRENT_UPLOADS).await?;
+
+            // The upload that ends first may be that of an earlier base.
+            for _ in 0..2 {
+                if self.needs_base(service) {
+                    self.start_base(service).await?;
+                    let Some(sent) = self.sending_base.join_next().await else { break };
+                    self.record_base(service, sent);
+                }
+            }
+            if self.needs_base(service)
+                && let Some((failure, _)) = service.uploads.base_failure()
+            {
                 return Err(failure.into());
             }
         }
         Ok(self.index.all_windows(&timeline).pop().map(|window| window.last_revision))
+    }
+
+    /// Checks whether the bucket cannot restore the newest change without another base.
+    fn needs_base(&self, service: &SnapshotService) -> bool {
+        let missing = self.missing(service, true);
+        missing.base.is_some() && !missing.has_older_base
     }
 
     /// Adds the changes that the uploader has reported to `index`, and has the whole archive listed again if a check
@@ -397,11 +449,16 @@ impl Uploader {
         let Some(ReportedCheck { check, is_from_uploader }) = reported else { return };
         if check.age() < self.learned.elapsed() && self.surveying.is_empty() && check.contradicts(&self.index) {
             self.next_outline = Instant::now();
+            self.next_effort = OutlineEffort::Exact;
             self.learned = Instant::now();
             self.listed = None;
         }
 
-        let vouched = |safe| vouched_changes(&service.archive.state.borrow().index, &self.index, safe);
+        let vouched = |safe: &SafePoint| {
+            let timeline = &safe.point.timeline;
+            let known = self.index.last_revision(timeline).unwrap_or(0);
+            vouched_changes(&service.archive.state.borrow().outlined_before(timeline, known), &self.index, safe)
+        };
         if is_from_uploader
             && !self.is_uploading
             && let Some(changes) = check.current_copy().and_then(vouched)
@@ -565,7 +622,8 @@ impl Uploader {
     pub(super) async fn refresh_bases(&mut self, service: &SnapshotService) -> Result<(), AppError> {
         let mut bases = self.bucket.list_bases(self.known()).await?.index.bases;
         let local = service.archive.state.borrow();
-        let own: HashSet<&str> = (self.index.timelines().into_iter().chain(local.index.timelines()))
+        let outlined = local.outlined();
+        let own: HashSet<&str> = (self.index.timelines().into_iter().chain(outlined.timelines()))
             .chain(local.position.as_ref().map(|position| &position.timeline))
             .map(|timeline| timeline.cluster_id.as_str())
             .collect();
@@ -641,7 +699,14 @@ impl Uploader {
         self.before_survey = (self.index.segments.len(), self.index.bases.clone());
         let retention_ms = service.settings().archive.retention_ms();
         let retention_ms = (prunes && self.sending_base.is_empty() && !has_conflict(service)).then_some(retention_ms);
-        self.surveying.spawn(bucket_upkeep::survey(service.clone(), self.bucket.clone(), timeline, retention_ms));
+        let effort = std::mem::replace(&mut self.next_effort, OutlineEffort::Quick);
+        self.surveying.spawn(bucket_upkeep::survey(
+            service.clone(),
+            self.bucket.clone(),
+            timeline,
+            retention_ms,
+            effort,
+        ));
     }
 
     fn finish_survey(&mut self, service: &SnapshotService, done: Result<Result<BucketSurvey, AppError>, JoinError>) {

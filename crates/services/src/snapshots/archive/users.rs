@@ -161,7 +161,7 @@ async fn newest_local_users(
     seen: &ObservedUsers,
 ) -> Result<Option<(Option<AuthVersion>, BaseSnapshot)>, AppError> {
     let local = LocalArchive(seen.config.place(&service.context.data));
-    let known = known_files(service);
+    let known = known_files(service).await?;
     Ok(newest_users(&blocking(move || local.list_bases(&known)).await??, &seen.timeline))
 }
 
@@ -195,10 +195,8 @@ fn newest_users(listing: &ArchiveListing, timeline: &Timeline) -> Option<(Option
     bases.max_by_key(|(version, base)| (*version, base.revision, base.created_ms))
 }
 
-fn known_files(service: &SnapshotService) -> KnownFiles {
-    let marks = service.context.agreement.marks();
-    let state = service.archive.state.borrow();
-    KnownFiles { is_enforced: state.is_enforced, segments: state.index.segments.clone(), marks }
+async fn known_files(service: &SnapshotService) -> Result<KnownFiles, AppError> {
+    service.archive.known_files(service.context.agreement.marks()).await
 }
 
 /// Returns a member's metrics page, and a client for the same member if it belongs to an external etcd.
@@ -342,7 +340,8 @@ async fn upload(
     let s3 = config.s3.clone();
     let bucket = Bucket::connect(blocking(move || s3.target()).await??, None).await?;
     let bucket = BucketArchive(S3Store::new(bucket, &service.context.data));
-    let Some((in_bucket, _)) = newest_users(&bucket.list_bases(known_files(service)).await?, &base.timeline) else {
+    let Some((in_bucket, _)) = newest_users(&bucket.list_bases(known_files(service).await?).await?, &base.timeline)
+    else {
         return Ok(false);
     };
     if !version.is_covered_by(in_bucket) {

@@ -1,17 +1,18 @@
 //! Writes finished segments to disk, one at a time, while the watch continues to be drained.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_base::durable::PathContext as _;
-use quorate_base::error::{AppError, OutOfSpace};
+use quorate_base::error::{AppError, OutOfSpace, diagnostic};
 use quorate_base::job::blocking;
 use quorate_base::{faults, host};
 use quorate_etcd::client::EtcdClient;
 use quorate_plan::archive::index::StoredSegment;
+use quorate_plan::archive::space::RESERVED_INODES;
 use quorate_snapshot::archive::protect::ProtectedSegment;
 use quorate_snapshot::archive::segment::SegmentBuilder;
 use quorate_snapshot::archive::store::LocalArchive;
@@ -34,11 +35,25 @@ pub(crate) fn reserved_bytes(service: &SnapshotService) -> u64 {
     RESERVED_FREE_BYTES + service.context.facts().map_or(0, |facts| facts.db_size.unsigned_abs())
 }
 
-/// Checks that the disk of `dir` has `needed` free bytes. This blocks.
+#[derive(Debug, thiserror::Error)]
+#[error("the archive of changes leaves {RESERVED_INODES} inodes free, but {} only has {free}", dir.display())]
+struct OutOfInodes {
+    dir: PathBuf,
+    free: u64,
+}
+
+diagnostic!(OutOfInodes => NoSpace("delete files on that disk, or move etcd-snapshot-dir to another disk"));
+
+/// Checks that the disk of `dir` has `needed` free bytes, and the inodes that are reserved for etcd. This blocks.
 pub(super) fn check_space(dir: &Path, needed: u64) -> Result<(), AppError> {
     quorate_snapshot::share::check(dir)?;
+    let usage = host::disk::disk_usage(dir).ok();
+    if let Some(free) = usage.and_then(|usage| usage.free_inodes).filter(|free| *free < RESERVED_INODES) {
+        return Err(OutOfInodes { dir: dir.to_path_buf(), free }.into());
+    }
+
     let remedy = "free up space on that disk, or move etcd-snapshot-dir to a larger disk";
-    Ok(OutOfSpace::check("the archive of changes", needed, host::free_bytes(dir), dir, remedy)?)
+    Ok(OutOfSpace::check("the archive of changes", needed, usage.map(|usage| usage.free), dir, remedy)?)
 }
 
 /// Everything that is needed to store a segment.

@@ -6,13 +6,14 @@ use chrono::{DateTime, Local};
 use quorate_base::error::in_one_line;
 use quorate_base::{clock, faults};
 use quorate_config::SnapshotConfig;
+use quorate_plan::at_risk::check::BucketCheck;
 use quorate_plan::at_risk::{BucketUploads, DataAtRisk, RiskFacts};
 use quorate_plan::check_row::max_snapshot_age;
 use quorate_snapshot::catalog::safe_point::RETRIEVAL_NOTE;
 use tokio::time::Instant;
 
 use crate::cluster::view::ViewService;
-use crate::snapshots::bucket_watch::evidence::current_check;
+use crate::snapshots::bucket_watch::evidence::{borrowed_check, current_check};
 use crate::snapshots::bucket_watch::state::RiskExcess;
 use crate::snapshots::service::SnapshotService;
 
@@ -38,35 +39,75 @@ fn why_unchecked(service: &SnapshotService) -> String {
     }
 }
 
-/// Returns what would be lost if all servers died now, according to the cached results of the other services.
+/// Returns what these settings send to the bucket.
 #[must_use]
-pub fn at_risk(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
-    let config = service.settings();
-    if !config.s3.is_on {
-        *service.bucket.excess.lock() = RiskExcess::default();
-        return DataAtRisk::without_bucket();
+pub fn own_uploads(config: &SnapshotConfig) -> BucketUploads {
+    match (config.s3.is_on, config.uploads_archive()) {
+        (false, _) => BucketUploads::Nothing,
+        (true, false) => BucketUploads::Snapshots,
+        (true, true) => BucketUploads::Changes,
     }
+}
 
-    let check = current_check(service, view).map(|reported| reported.check).ok_or_else(|| why_unchecked(service));
+/// Returns the folder that this server uploads to, once a check has read its settings.
+#[must_use]
+pub fn own_place(service: &SnapshotService) -> Option<String> {
+    let (settings, place) = service.bucket.state.borrow().target.clone()?;
+    (settings.is_on && settings == service.settings().s3).then_some(place)
+}
+
+fn assess(service: &SnapshotService, uploads: BucketUploads, check: Result<BucketCheck, String>) -> DataAtRisk {
     let check = check.and_then(|check| if check.needs_retrieval { Err(RETRIEVAL_NOTE.to_owned()) } else { Ok(check) });
-
     let archive = &service.archive;
     let polled = service.context.facts().ok().map(|facts| facts.revision);
     let safe = check.as_ref().ok().and_then(|check| check.current_copy());
-    let safe_users = safe.and_then(|safe| safe.users);
 
-    let risk = DataAtRisk::assess(&RiskFacts {
-        uploads: if config.uploads_archive() { BucketUploads::Changes } else { BucketUploads::Snapshots },
+    DataAtRisk::assess(&RiskFacts {
+        uploads,
         // The watch is ahead of the health check, unless recording is paused.
         revision: polled.map(|polled| polled.max(archive.received_revision().unwrap_or(0))),
         first_write_ms: safe.and_then(|safe| archive.first_write_after(&safe.point)),
         users: archive.users(),
         now_ms: clock::unix_millis(clock::now()),
         check,
+    })
+}
+
+/// Returns the cluster's figure for a server without a bucket, because other servers may upload its data.
+fn at_risk_without_bucket(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
+    if let Some((check, uploads)) = borrowed_check(service, view) {
+        return assess(service, uploads, Ok(check));
+    }
+
+    let view = view.latest();
+    let mut others = view.iter().flat_map(|view| view.statuses.values());
+    let uploader = others.find_map(|other| {
+        // A server that reports no setup runs an earlier version, whose figure is only about its own settings.
+        let uploads =
+            other.setup.as_ref().map(|setup| setup.uploads).or(other.at_risk.as_ref().map(|risk| risk.uploads))?;
+        (uploads != BucketUploads::Nothing).then_some((&other.node, uploads))
     });
+    uploader.map_or_else(DataAtRisk::without_bucket, |(node, uploads)| {
+        assess(service, uploads, Err(format!("this server has no bucket, and {node} has not checked its bucket")))
+    })
+}
+
+/// Returns what would be lost if all servers died now, according to the cached results of the other services.
+#[must_use]
+pub fn at_risk(service: &SnapshotService, view: &ViewService) -> DataAtRisk {
+    let config = service.settings();
+    if !config.s3.is_on {
+        *service.bucket.excess.lock() = RiskExcess::default();
+        return at_risk_without_bucket(service, view);
+    }
+
+    let check = current_check(service, view).map(|reported| reported.check).ok_or_else(|| why_unchecked(service));
+    let safe_users = check.as_ref().ok().and_then(|check| check.current_copy()?.users);
+    let risk = assess(service, own_uploads(&config), check);
 
     // A server that is not serving has a more important problem to report.
-    let is_exceeded = polled.is_some() && promised_seconds(&config).is_some_and(|seconds| risk.exceeds(seconds));
+    let is_exceeded =
+        service.context.facts().is_ok() && promised_seconds(&config).is_some_and(|seconds| risk.exceeds(seconds));
     let mut excess = service.bucket.excess.lock();
     excess.writes_since = is_exceeded.then(|| excess.writes_since.unwrap_or_else(Instant::now));
 
