@@ -76,6 +76,10 @@ fn plan_tells_the_clone_from_production_and_says_how_to_settle_the_choice() {
     let mut new = uploading(bare_machine(), &store);
     restore_from(&store, &new, TOKEN, &[&format!("--to=latest:{real}")]).succeeds();
     resume(&mut new);
+    // The warning must last once the bucket has backups with this server's name.
+    wait_uploaded(&new);
+    new.stop();
+    resume(&mut new);
     wait_restore_blocked(&new, true);
     let warnings = new.status_json()["warnings"].to_string();
     assert!(warnings.contains(ErrorCode::SnapshotAmbiguous.name()) && warnings.contains(&test), "{warnings}");

@@ -389,9 +389,18 @@ impl Catalog {
         Ok(())
     }
 
-    /// Chooses the history again, as a machine that only has the viewer's configuration would.
+    /// Chooses the history again, as a machine that only has the viewer's configuration would. The node name can
+    /// tell the viewer's cluster from the unrelated clusters in its folder. Between the branches of one cluster, it is
+    /// not relied on, because a new machine may well have another name.
     pub fn view_from_new_machine(&mut self) {
-        self.viewer = Viewer { node: std::mem::take(&mut self.viewer.node), ..Viewer::default() };
+        let own = self.viewer.timeline.as_ref().map(|timeline| self.graph.history(timeline));
+        let is_branch_of = |own: &History, other: &History| {
+            !own.contains(&other.head) && own.past.iter().any(|timeline| timeline.cluster_id == other.head.cluster_id)
+        };
+        let has_branch = own.is_some_and(|own| self.graph.histories().iter().any(|other| is_branch_of(&own, other)));
+
+        let node = if has_branch { String::new() } else { std::mem::take(&mut self.viewer.node) };
+        self.viewer = Viewer { node, ..Viewer::default() };
         self.choice = self.graph.choose(&self.viewer);
     }
 
