@@ -13,7 +13,7 @@ use super::limits::noise;
 use super::{archive_dir, archiving, flush, json, put, revision, segments, start_archiving, value_at, wait_restorable};
 use crate::kit::old_cluster::{age_backups, copy_to_bucket, write_busily};
 use crate::kit::s3::{ACCESS_KEY, Fault, SECRET_KEY, Store};
-use crate::kit::{Cluster, Etcd, Mount, Node, TOKEN, eventually};
+use crate::kit::{Cluster, Etcd, Mount, Node, TOKEN, eventually, try_http_get};
 use crate::recovery::value;
 
 const SIX_DAYS: Duration = Duration::from_secs(6 * 24 * 3600);
@@ -34,9 +34,7 @@ fn write_keys(node: &Node, count: usize, value: &str) {
 }
 
 fn etcd_counter(node: &Node, name: &str) -> f64 {
-    let url = format!("http://127.0.0.1:{}/metrics", node.ports.etcd_metrics());
-    let page = std::process::Command::new("curl").args(["-sS", "--noproxy", "*", &url]).output().unwrap().stdout;
-    let page = String::from_utf8(page).unwrap();
+    let (_, page) = try_http_get((node.host.loopback, node.ports.etcd_metrics()).into(), "/metrics").unwrap();
     page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
 }
 

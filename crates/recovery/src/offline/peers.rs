@@ -1,7 +1,7 @@
 //! Guards a reset or restore on this server against splitting the cluster.
 //!
-//! [`PeerCheck`] asks the other servers whether there is a reason not to go ahead. Those that respond later receive the
-//! [`ResetAnnouncement`].
+//! [`PeerCheck`] asks the other servers whether there is a reason not to go ahead. The servers that respond
+//! receive the [`ResetAnnouncement`] once all checks have passed.
 //!
 //! An unreachable server cannot object. It may be gone for good, or it may still be serving clients behind a network
 //! partition, so the final report names it and explains how to undo the operation.

@@ -87,8 +87,8 @@ pub struct KnownFiles {
     pub marks: Vec<DoubtMark>,
 }
 
-/// Returns those of `parts` that [`KnownFiles`] needs, because they show when the current token was first used. Each
-/// part has consecutive segments of one timeline.
+/// Returns the segments that show when the current token was first used, which is all that [`KnownFiles`] needs. Each
+/// of `parts` has consecutive segments of one timeline.
 pub fn first_signed_parts<'a>(
     parts: impl Iterator<Item = &'a [StoredSegment]>,
     keys: &BackupKeys,

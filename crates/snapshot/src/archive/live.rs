@@ -88,7 +88,7 @@ impl LiveHistory {
         Some(Box::pin(self.client.page_at(first.max(b"\0"), end, 0, 1)).await.ok()?.count)
     }
 
-    /// Returns those of `keys` that existed at `point`, or `None` if any of them cannot be read.
+    /// Returns the values that `keys` had at `point`, or `None` if a read fails. Missing keys are left out.
     pub async fn values_at(&self, point: &ArchivePoint, keys: &BTreeSet<Vec<u8>>) -> Option<ValueSpool> {
         let mut values = ValueSpool::create().ok()?;
         let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();

@@ -125,7 +125,7 @@ pub struct Catalog {
     ignored_bases: ArchiveIndex,
     /// The revisions for which the bucket's segments are in `facts`, for each timeline that has segments there.
     listed: BTreeMap<Timeline, Vec<RangeInclusive<i64>>>,
-    /// The same for the local segments of each timeline that has been listed only in part.
+    /// The revisions for which the local segments are in `facts`, for each timeline that was only listed in part.
     listed_locally: BTreeMap<Timeline, Vec<RangeInclusive<i64>>>,
     /// The points after which the local files of a timeline do not count, because another writer has continued it.
     local_ends: Vec<ArchivePoint>,

@@ -128,6 +128,7 @@ async fn nothing_found(
     }
 
     let earlier = start.and_then(|gap| reader.catalog.graph.history(&gap.timeline).past.get(1).cloned());
+    // This only adds a hint to the error, so a failure must not replace that error.
     let newest = reader.discarded_changes(&ChangeFilter { limit: 1, ..filter.clone() }).await.ok();
     let discarded = newest.and_then(|list| list.revisions.into_iter().next());
     let earlier = discarded.map(|change| change.point.timeline).or(earlier).map(|timeline| {

@@ -230,6 +230,7 @@ impl Upkeep {
     /// Measures the free space, and reports it to the health checks if it is low.
     async fn check_disk(&mut self, service: &SnapshotService, local: &LocalArchive) -> Result<ArchiveDisk, AppError> {
         let dir = local.0.clone();
+        // A disk that cannot be measured is not treated as full, because that would delete history.
         let usage = blocking(move || host::disk::disk_usage(&dir)).await?.ok();
         let free = usage.map_or(u64::MAX, |usage| usage.free);
         let free_inodes = usage.and_then(|usage| usage.free_inodes);

@@ -274,7 +274,7 @@ impl Uploader {
     }
 
     /// Returns a base that the bucket does not need, but that shortens a recovery. Only the uploader sends it, because
-    /// every server has bases of its own.
+    /// each server takes its bases at different revisions.
     fn shortcut_base(&self, service: &SnapshotService) -> Option<BaseSnapshot> {
         let state = service.archive.state.borrow();
         let timeline = &state.position.as_ref()?.timeline;
@@ -419,7 +419,7 @@ impl Uploader {
             }
             self.upload_segments(service, self.missing(service, true).segments, MAX_CONCURRENT_UPLOADS).await?;
 
-            // The upload that ends first may be that of an earlier base.
+            // An earlier base may still be uploading, and the needed base can only start after it.
             for _ in 0..2 {
                 if self.needs_base(service) {
                     self.start_base(service).await?;

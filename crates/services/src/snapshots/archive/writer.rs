@@ -47,6 +47,7 @@ diagnostic!(OutOfInodes => NoSpace("delete files on that disk, or move etcd-snap
 /// Checks that the disk of `dir` has `needed` free bytes, and the inodes that are reserved for etcd. This blocks.
 pub(super) fn check_space(dir: &Path, needed: u64) -> Result<(), AppError> {
     quorate_snapshot::share::check(dir)?;
+    // If the disk cannot be measured, the write itself reports any lack of space.
     let usage = host::disk::disk_usage(dir).ok();
     if let Some(free) = usage.and_then(|usage| usage.free_inodes).filter(|free| *free < RESERVED_INODES) {
         return Err(OutOfInodes { dir: dir.to_path_buf(), free }.into());
