@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_api::client::other_archives;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::AppError;
+use quorate_base::job::blocking;
 use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
 use quorate_plan::restore::intent::{
@@ -17,6 +18,9 @@ use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
 use quorate_snapshot::archive::recent::DiscardedChanges;
 use quorate_snapshot::fetch::{BackupOrigin, Provenance, ResolvedBackup};
 use quorate_snapshot::store::locate::SnapshotLocator;
+use quorate_snapshot::store::select::LocatedSnapshot;
+
+use crate::retired;
 
 /// How long a plan may be delayed to name the prefixes that it discards.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,6 +56,11 @@ pub async fn resolve(
         let mut provenance = resolved.provenance(locator).await;
         provenance.refuse_contested()?;
         provenance.notes.extend(provenance.choice_note.take());
+        if let Some(LocatedSnapshot::Local(path)) = resolved.snapshot().filter(|_| resolved.manifest().is_none()) {
+            let data = locator.data.clone();
+            let path = path.clone();
+            provenance.notes.extend(blocking(move || retired::wrong_data_warning(&data, &path)).await?);
+        }
 
         if intent.stops_at(RestoreObstacle::UncertainTime) {
             provenance.refuse_uncertain()?;

@@ -328,6 +328,19 @@ pub fn named(data: &DataDir, path: &Path) -> Option<PathBuf> {
     path.ancestors().find(is_retired).map(Path::to_path_buf)
 }
 
+/// Returns a warning if `path` is in the retired data of a member that differed from a quorum, or in a copy of that
+/// data. This blocks.
+#[must_use]
+pub fn wrong_data_warning(data: &DataDir, path: &Path) -> Option<String> {
+    let resolved = std::fs::canonicalize(path).ok()?;
+    let record_in = |dir: &Path| read_record(&DirHandle::open_untrusted(dir).ok()?).ok()?;
+    // The longest path in such a directory is `member/snap/db`.
+    let record = resolved.ancestors().take(4).find_map(record_in)?;
+
+    let difference = agreement_file::difference_of(data, &record)?;
+    Some(format!("{} may have wrong data, because it is from a member that {}", path.display(), difference.clause()))
+}
+
 /// Finds the retired data for an undo, and returns its description and an open handle. Only directories next to the
 /// data in use that have a database are considered.
 ///

@@ -364,6 +364,9 @@ impl SnapshotContext {
         let data = &self.stores.data;
         let given = Path::new(named);
 
+        if let Some(warning) = retired::wrong_data_warning(data, given) {
+            output::print_stderr(&format!("quorate: warning: {}\n", escape_control(&warning)));
+        }
         if let Some(retired) = retired::named(data, given) {
             return self.export_data_dir(&retired, export::retired_member(data, &retired)?);
         }

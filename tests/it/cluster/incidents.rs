@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::join::wait_for_voters;
 use super::partitions::{clients, leader_of};
+use super::wrong_data::assert_nobody_accused;
 use crate::kit::{Cluster, Etcd, Node, SlowSyncs, TOKEN, Writer, eventually, eventually_or, files_under};
 
 const CAUSES: [&str; 5] = ["planned", "exit", "disk", "paused", "network"];
@@ -109,6 +110,7 @@ fn elections_are_explained_and_reported_without_private_data() {
 
     // The evidence survives a restart. The report needs neither a quorum nor a local server.
     cluster.stop();
+    assert_nobody_accused(&cluster);
     cluster[2].args.push("--on-event=true PRIVATE-COMMAND".into());
     cluster[2].start();
     eventually("a status", || cluster[2].status().out.contains("\"incidents\"").then_some(()));
@@ -163,6 +165,7 @@ fn nine_of_ten_elections_have_the_right_cause() {
     println!("right causes out of ten, for {CAUSES:?}: {right:?}");
     assert!(right.iter().all(|count| *count >= 9));
     cluster.stop();
+    assert_nobody_accused(&cluster);
 }
 
 #[test]
@@ -187,4 +190,5 @@ fn routine_work_causes_only_planned_incidents() {
     assert!(incidents(&cluster[0]).len() >= 3, "the rolling restarts have moved the leader");
     writer.stop().verify(&cluster[0].access());
     cluster.stop();
+    assert_nobody_accused(&cluster);
 }

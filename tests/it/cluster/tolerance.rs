@@ -5,6 +5,7 @@ use quorate_base::error::ErrorCode;
 use quorate_plan::membership::member_number;
 
 use super::partitions::{clients, leader_of, voters};
+use super::wrong_data::assert_nobody_accused;
 use crate::kit::{Cluster, Etcd, Node, SlowSyncs, eventually, files_under};
 
 /// Waits until `node` reports the problem `code`, and that no server may fail. Returns the problem's message.
@@ -69,6 +70,7 @@ fn follower_with_a_hanging_wal_does_not_count_and_can_be_removed() {
     drop(hanging);
     wait_for_tolerance(&cluster);
     cluster.stop();
+    assert_nobody_accused(&cluster);
 }
 
 #[test]
@@ -76,6 +78,7 @@ fn follower_with_a_hanging_wal_does_not_count_and_can_be_removed() {
 fn disk_is_checked_before_the_member_has_been_healthy() {
     let Some(mut cluster) = voters(3) else { return };
     cluster.stop();
+    assert_nobody_accused(&cluster);
     cluster[0].start();
     let status = || {
         let mut curl = std::process::Command::new("curl");
@@ -119,6 +122,7 @@ fn idle_cluster_notices_a_blocked_link_and_a_hanging_disk() {
     cluster[leader].stop();
     eventually("a write without the leader", || clients(&cluster)[one].put("key"));
     cluster.stop();
+    assert_nobody_accused(&cluster);
 }
 
 #[test]
@@ -155,6 +159,7 @@ fn follower_that_drops_packets_to_its_peer_port_is_not_blamed_on_its_disk() {
     cluster.network().accept_incoming(blocked);
     wait_for_tolerance(&cluster);
     cluster.stop();
+    assert_nobody_accused(&cluster);
 }
 
 #[test]
@@ -194,6 +199,7 @@ fn five_servers_survive_the_failure_that_they_tolerate_during_a_fault() {
         cluster[leader].start_ready();
     }
     cluster.stop();
+    assert_nobody_accused(&cluster);
 }
 
 /// Regression test. The servers reported each other as stalled, and advised removing healthy members.
@@ -221,4 +227,5 @@ fn distant_member_counts_until_it_is_dead() {
     wait_for_fault(&cluster[leader], ErrorCode::MemberUnreachable);
     cluster.network().heal();
     cluster.stop();
+    assert_nobody_accused(&cluster);
 }

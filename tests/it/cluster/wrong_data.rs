@@ -1,6 +1,7 @@
 //! One member whose data differs from the others': how it is found and replaced, and what becomes of its backups.
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 
 use quorate_base::error::ErrorCode;
@@ -63,6 +64,14 @@ pub fn wait_replaced(cluster: &mut Cluster, index: usize, id: &str) {
         let log = node.log();
         assert!(crate::kit::events::lines_of(&log, "member-differs").iter().all(|line| line.contains(id)), "{log}");
         assert!(!log.contains("archive-forked") && !log.contains("etcd-went-back"), "{log}");
+    }
+}
+
+/// Asserts that no server has ever found a member to have wrong data.
+#[track_caller]
+pub fn assert_nobody_accused(cluster: &Cluster) {
+    for node in cluster.nodes() {
+        assert_eq!(crate::kit::events::lines_of(&node.log(), "member-differs"), [""; 0], "{}", node.name);
     }
 }
 
@@ -143,6 +152,17 @@ fn member_that_lost_writes_is_named_and_waits_for_the_end_of_maintenance() {
     }
     cluster.stop();
     cluster[2].run_server_with(&["--undo-reset"]).fails(ErrorCode::CopiesDiffer, &["--force"]);
+
+    let is_old_database = |path: &PathBuf| path.ends_with("snap/db") && path.to_string_lossy().contains("etcd-old-");
+    let database = files_under(&cluster[2].server_dir()).into_iter().find(is_old_database).unwrap();
+    let old_dir = database.ancestors().nth(3).unwrap().to_str().unwrap();
+    let read = cluster[2].quorate(&["etcd-snapshot", "get", old_dir, "/app/late"]);
+    assert!(read.err.contains("may have wrong data"), "{read:#?}");
+    let restore = format!("--cluster-reset-restore-path={}", database.display());
+    let plan =
+        cluster[2].run_server_with(&["--cluster-reset", &restore, "--skip-hash-check", "--allow-empty", "--dry-run"]);
+    assert!([&*plan.out, &plan.err].concat().contains("may have wrong data"), "{plan:#?}");
+
     assert_eq!(recovered_value(&store, &[], "/app/late").as_deref(), Some(GOOD));
 }
 
@@ -197,7 +217,9 @@ fn corrupt_uploader_takes_its_backups_with_it() {
     let healthy = (victim + 1) % 3;
     let id = cluster[victim].member_id();
 
-    // A compaction proves that the first snapshot is right.
+    // A compaction proves that the first snapshot is right. It needs a key, because a recovery falls back to it if one
+    // segment has both the last agreed write and the next write.
+    put(&cluster[victim], "/app/first", "1");
     let proven = save(&cluster[victim], "proven");
     std::thread::sleep(std::time::Duration::from_secs(2));
     let agreed = put(&cluster[healthy], "/app/early", "1");
