@@ -388,6 +388,9 @@ pub struct SnapshotsStatus {
     /// The timeline that the server is serving, if the archive is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeline: Option<Timeline>,
+    /// When the server first served on its present machine, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine_start_ms: Option<u64>,
     /// What the server knows about the agreement of the members, on which it depends whether their backups are right.
     #[serde(default, skip_serializing_if = "AgreementStatus::is_empty")]
     pub agreement: AgreementStatus,

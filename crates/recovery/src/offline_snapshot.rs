@@ -1,6 +1,7 @@
 //! Takes a safety snapshot of a stopped etcd before its data is replaced, or before another version of etcd changes its
 //! format.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use quorate_base::datadir::DataDir;
@@ -66,12 +67,13 @@ pub async fn save(
         packing: config.snapshot.packing,
         reason: change.reason(),
         slot: None,
-        labels: std::collections::BTreeMap::default(),
+        labels: BTreeMap::new(),
         lineage: known.lineage.clone(),
         // If the server has no token or no CAs, the snapshot simply has no seal.
         seal: blocking(move || SealedCaBundle::of_data(&sealed)).await.ok().and_then(Result::ok),
         external: None,
         timeline: None,
+        machine_starts: BTreeMap::new(),
         live: None,
         last_named: 0,
         job: control.clone(),

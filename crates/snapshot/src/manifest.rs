@@ -100,6 +100,11 @@ pub struct Manifest {
     /// The version of the users and roles. It is only recorded together with `timeline`, and is not signed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth: Option<AuthVersion>,
+    /// When each member that the server could see had first served on its machine, by member ID and in Unix
+    /// milliseconds. This tells an original's snapshots from its copy's. It is only recorded with S3, and is not
+    /// signed.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub machine_starts: BTreeMap<String, u64>,
     /// Set if the snapshot is encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<ManifestEncryption>,

@@ -185,6 +185,7 @@ impl OneShotBackup<'_> {
             seal: None,
             external: None,
             timeline: None,
+            machine_starts: BTreeMap::new(),
             live: None,
             last_named: named_here.fold(last_named, u64::max),
             job: job.clone(),

@@ -6,6 +6,7 @@ use quorate_base::error::ErrorCode;
 
 use super::bucket::{copy_dir, uploading_config, wait_uploaded};
 use super::copies::{assert_restore_asks, in_bucket, machine, original_and_copy, resume, timeline, write};
+use crate::cluster::wrong_data::save;
 use crate::kit::s3::Store;
 use crate::kit::{Node, TOKEN, eventually};
 use crate::recovery::json;
@@ -168,6 +169,47 @@ fn copy_that_is_ahead_notices_a_snapshot_of_its_original() {
     copy.quorate(&["backup"]).succeeds();
     copy.stop();
     assert_restore_asks(&store, &[]);
+}
+
+/// Regression test. A restore chose the snapshot with the higher revision, and only mentioned the move.
+#[test]
+fn restore_asks_if_original_and_copy_are_lost_before_they_notice_each_other() {
+    let store = Store::start();
+    let config = format!("{}etcd-archive: false\n", store.config());
+    let [image, copy] = original_and_copy(&store, &config);
+    let rarely_looking = |node: Node| node.env("QUORATE_TEST_ARCHIVE_LIST_MS", "600000");
+
+    // The original moves to other ports, so that the copy cannot reach it.
+    let mut original = rarely_looking(machine(&store).config(&config));
+    copy_dir(&image.data_dir, &original.data_dir);
+    original.start_ready();
+    wait_surveyed(&original);
+    write(&original, 3, "real");
+
+    // The original's snapshot only arrives after the copy has stopped, as if its upload had been slow.
+    let real = save(&original, "real");
+    original.kill_launcher();
+    let hidden = store.root.path().join("hidden");
+    fs::rename(store.path(&format!("prod/{real}")), &hidden).unwrap();
+
+    let mut copy = rarely_looking(copy);
+    copy.start_ready();
+    wait_surveyed(&copy);
+    write(&copy, 20, "test");
+    let test = save(&copy, "test");
+    copy.kill_launcher();
+    fs::rename(&hidden, store.path(&format!("prod/{real}"))).unwrap();
+
+    assert_restore_asks(&store, &[&real, &test]);
+    for name in ["latest", "@latest"] {
+        restore_from(&store, &bare_machine(), TOKEN, &["--to", name]).fails(ErrorCode::SnapshotAmbiguous, &[&real]);
+    }
+    assert_eq!([&real, &test].map(|name| in_bucket(&machine(&store), name)), ["real", "test"]);
+
+    copy.start_ready();
+    copy.quorate(&["backups", "confirm", "--yes"]).succeeds();
+    copy.stop();
+    assert_eq!(in_bucket(&machine(&store), "latest"), "test");
 }
 
 /// Regression test. A comparison that was impossible counted as a loss of writes.

@@ -28,6 +28,8 @@ pub struct SnapshotFacts {
     pub node: String,
     /// The IDs of the clusters that the data directory belonged to before.
     pub lineage: BTreeSet<String>,
+    /// When each member that its server could see had first served on its machine, by member ID.
+    pub machine_starts: BTreeMap<String, u64>,
     pub has_keys: bool,
     pub is_local: bool,
     pub is_damaged: bool,

@@ -1,12 +1,12 @@
 //! Finds the points at which a cluster has continued on other machines. A move and a clone leave the same files, so a
-//! move only describes a history, and delays pruning. It never decides which data is restored. A minority cannot write
-//! alone, so its move does not count.
+//! move only describes a history, and delays pruning. It only raises a question if both machines have backed up writes.
+//! A minority cannot write alone, so its move does not count.
 
 use std::collections::BTreeSet;
 
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
-use crate::history::facts::SnapshotFacts;
+use crate::history::facts::{BackupFacts, SnapshotFacts};
 use crate::history::graph::TimelineGraph;
 use crate::history::prune::CLAIM_WAIT_MS;
 use crate::history::record::{KnownRecord, MachineStart, RecordReason, TimelineRecord, Trust};
@@ -19,6 +19,17 @@ pub const MAX_START_SPREAD_MS: u64 = 30_000;
 pub struct ClusterMove<'a> {
     pub start: &'a MachineStart,
     pub point: &'a ArchivePoint,
+}
+
+/// The backups of an original and of its copy, which have both continued one timeline.
+#[derive(Clone, Debug)]
+pub struct ContestedMove<'a> {
+    /// When the copy has started, in Unix milliseconds.
+    pub time_ms: u64,
+    /// The newest snapshot from the original's machines.
+    pub original: &'a SnapshotFacts,
+    /// The newest of the other snapshots since the move. Without it, the copy's writes are only in segments.
+    pub copy: Option<&'a SnapshotFacts>,
 }
 
 fn signed(records: &[KnownRecord]) -> impl Iterator<Item = &TimelineRecord> {
@@ -69,6 +80,12 @@ impl ClusterMove<'_> {
             && snapshot.created_ms / 1000 >= self.start.time_ms / 1000
     }
 
+    /// Checks whether `snapshot` has writes from after this move, although its member was still on an earlier machine.
+    fn is_bypassed_by(&self, snapshot: &SnapshotFacts) -> bool {
+        let since_ms = snapshot.machine_starts.get(&self.start.member_id);
+        snapshot.revision > self.point.revision && since_ms.is_some_and(|since_ms| *since_ms < self.start.time_ms)
+    }
+
     /// Checks whether a copy of a server has made this move. That server has had the `member_ids`, and has been on its
     /// machine since `own`.
     #[must_use]
@@ -100,6 +117,60 @@ impl TimelineGraph {
         moves.sort_by_key(|one| one.start.time_ms);
         moves
     }
+
+    /// Returns the point at which a copy of a server has started on `timeline`, if that copy has backed up a write.
+    /// After a confirmation, that only counts for a single server, because a member of a cluster catches up with the
+    /// copies. `is_own_copy` accepts the moves that a copy of that server has made.
+    pub fn copied_at<'a>(
+        &self,
+        settings: &'a [KnownRecord],
+        records: &[KnownRecord],
+        timeline: &Timeline,
+        is_own_copy: impl Fn(&ClusterMove<'_>) -> bool,
+    ) -> Option<&'a ArchivePoint> {
+        let mut moves = self.unconfirmed_moves(settings, records, timeline);
+        moves.retain(|one| one.point.timeline == *timeline);
+        moves.extend(moves_on(settings, timeline).into_iter().filter(|one| one.start.quorum == 1));
+        first_written_copy(&moves, is_own_copy)
+    }
+
+    /// Returns the move after which both machines have backed up writes, if `point` may be from either. Both may have
+    /// been lost before they noticed each other. Once the move is confirmed, only the original's snapshot is contested.
+    #[must_use]
+    pub fn contested_move<'a>(
+        &self,
+        facts: &'a BackupFacts,
+        settings: &[KnownRecord],
+        point: &ArchivePoint,
+    ) -> Option<ContestedMove<'a>> {
+        let timeline = &point.timeline;
+        let moves = moves_on(settings, timeline);
+        let snapshots = || {
+            let usable = facts.snapshots.iter().filter(|one| !one.is_safety_copy && !one.is_damaged);
+            usable.filter(|one| self.placement.timeline_of(one) == *timeline)
+        };
+
+        let contest = |moved: &ClusterMove<'_>| {
+            let bypassed_members = |snapshot: &SnapshotFacts| {
+                let bypassed = moves.iter().filter(|one| moved.is_together_with(one) && one.is_bypassed_by(snapshot));
+                bypassed.map(|one| &one.start.member_id).collect::<BTreeSet<_>>().len()
+            };
+            // A minority that returns to its earlier machines after a confirmation catches up with the others.
+            let is_confirmed = signed(&facts.records).any(|record| moved.is_confirmed_by(record));
+            let is_evidence = |one: &&SnapshotFacts| {
+                moved.is_bypassed_by(one)
+                    && (!is_confirmed
+                        || (one.revision == point.revision && bypassed_members(one) >= moved.start.quorum))
+            };
+            let original = snapshots().filter(is_evidence).max_by_key(|one| one.revision)?;
+
+            let later = snapshots().filter(|one| one.revision > moved.point.revision && bypassed_members(one) == 0);
+            let copy = later.max_by_key(|one| one.revision);
+            let has_segments = facts.index.segments_of(timeline).any(|one| one.name.last > moved.point.revision);
+            (copy.is_some() || has_segments).then_some(ContestedMove { time_ms: moved.start.time_ms, original, copy })
+        };
+        moves.iter().filter(|one| one.point.revision < point.revision && one.has_written(&moves)).find_map(contest)
+    }
 }
 
 /// Returns the lowest revision of each group of servers that have started together. A server that starts later may
@@ -120,9 +191,8 @@ pub fn pruning_resumes_ms(moves: &[ClusterMove<'_>], now_ms: u64) -> Option<u64>
     Some(last_ms.saturating_add(CLAIM_WAIT_MS)).filter(|end_ms| *end_ms > now_ms)
 }
 
-/// Returns the point at which a copy of this server has started, if that copy's cluster has since backed up a write.
-/// `is_own_copy` accepts the moves that a copy of this server has made.
-pub fn first_written_copy<'a>(
+/// Returns the point of the first move that `is_own_copy` accepts, and whose cluster has since backed up a write.
+fn first_written_copy<'a>(
     moves: &[ClusterMove<'a>],
     is_own_copy: impl Fn(&ClusterMove<'_>) -> bool,
 ) -> Option<&'a ArchivePoint> {
@@ -265,6 +335,44 @@ mod tests {
             let moves = moves_on(&starts, &timeline("a"));
             let found = first_written_copy(&moves, |one| one.start.member_id == "a");
             assert_eq!(found.map(|point| point.revision), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn move_is_only_contested_if_both_machines_have_backed_up_writes() {
+        let snapshot = |revision: i64, starts: &[(&str, u64)]| SnapshotFacts {
+            cluster_id: "a".into(),
+            timeline: Some(timeline("a")),
+            revision,
+            machine_starts: starts.iter().map(|&(member, since_ms)| (member.to_owned(), since_ms)).collect(),
+            ..SnapshotFacts::default()
+        };
+        let copy = snapshot(8, &[("a", 1000), ("b", 1000)]);
+        let original = |revision| snapshot(revision, &[("a", 1), ("b", 1)]);
+        let returned = snapshot(9, &[("a", 1), ("b", 1000)]);
+        let stayed = snapshot(9, &[("a", 1000), ("b", 1000), ("c", 1)]);
+
+        for (what, snapshots, at, is_confirmed, expected) in [
+            ("a move", vec![original(5), copy.clone()], 8, false, None),
+            ("another move", vec![copy.clone(), snapshot(9, &[("a", 5000)])], 9, false, None),
+            ("a server that has not moved", vec![copy.clone(), stayed], 9, false, None),
+            ("a snapshot of 0.6.0", vec![copy.clone(), snapshot(9, &[])], 9, false, None),
+            ("a failed upload of the copy", vec![original(9)], 9, false, None),
+            ("an original that is behind", vec![original(6), copy.clone()], 8, false, Some(6)),
+            ("an original that is ahead", vec![original(9), copy.clone()], 9, false, Some(9)),
+            ("the state before the move", vec![original(9), copy.clone()], 5, false, None),
+            ("a confirmed copy", vec![original(6), copy.clone()], 8, true, None),
+            ("the original of a confirmed copy", vec![original(9), copy.clone()], 9, true, Some(9)),
+            ("a member that returns after a confirmation", vec![returned, copy.clone()], 9, true, None),
+        ] {
+            let mut starts = [moved("a", 1000, 5, 2), moved("b", 1000, 5, 2)];
+            starts[1].record.machine.as_mut().unwrap().has_written = Some(true);
+            let confirmation = confirming_record(&timeline("a"), &moves_on(&starts, &timeline("a")), "a");
+            let records = confirmation.filter(|_| is_confirmed).map(known).into_iter().collect();
+
+            let facts = BackupFacts { snapshots, records, ..BackupFacts::default() };
+            let found = TimelineGraph::new(&facts).contested_move(&facts, &starts, &point("a", at));
+            assert_eq!(found.map(|contested| contested.original.revision), expected, "{what}");
         }
     }
 

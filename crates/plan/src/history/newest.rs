@@ -148,6 +148,14 @@ impl TimelineGraph {
         self.summary(timeline).origin.as_ref()?.parent.as_ref()
     }
 
+    /// Returns the points that may be the newest state of a history, because its head has no backups yet. The segments
+    /// around them must be listed before [`Self::newest`] is called.
+    #[must_use]
+    pub fn fallback_points(&self, facts: &BackupFacts) -> Vec<ArchivePoint> {
+        let unsaved = self.histories().into_iter().filter(|history| self.newest_on(facts, &history.head).is_none());
+        unsaved.flat_map(|history| history.past).filter_map(|timeline| self.parent(&timeline).cloned()).collect()
+    }
+
     /// Returns the newest state of `history`. Until a timeline has backups, that is the point that it came from, or
     /// the closest state before it. Discarded data only counts if there is nothing else, so check [`Self::shortfall`]
     /// before you restore the result.

@@ -210,6 +210,7 @@ impl PlannedAdoption {
             seal: Some(SealedCaBundle::of_data(data)?),
             external: None,
             timeline: None,
+            machine_starts: BTreeMap::new(),
             live: None,
             job: job.clone(),
         };

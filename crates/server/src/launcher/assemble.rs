@@ -451,13 +451,16 @@ impl ServiceInputs<'_> {
         let context = self.context;
         let commands = self.controls.commands.clone();
 
+        let cluster = Arc::new(ClusterService::new(context.clone(), self.is_listening));
+        let view = Arc::new(ViewService::new(cluster.clone(), self.remembered));
+
         let lock = Arc::<DatabaseLock>::default();
         let uploads = UploadQueue::load(&context.data);
-        let snapshots = SnapshotService::new(context.clone(), lock.clone(), self.snapshot_settings, uploads);
+        let snapshots =
+            SnapshotService::new(context.clone(), lock.clone(), self.snapshot_settings, uploads, view.clone());
         let snapshots = Arc::new(snapshots);
         let settings = SettingsService::new(&self.controls, snapshots.watch_settings());
 
-        let cluster = Arc::new(ClusterService::new(context.clone(), self.is_listening));
         let members = Arc::new(MembersService::new(context.clone(), snapshots.clone()));
         let disruption = Arc::new(DisruptionService::new(cluster.clone(), members.clone()));
         let maintenance_mode = Arc::new(MaintenanceModeService::new(context.clone()));
@@ -482,7 +485,6 @@ impl ServiceInputs<'_> {
         )
         .map_err(system_error("get random numbers"))?;
 
-        let view = Arc::new(ViewService::new(cluster.clone(), self.remembered));
         let incidents =
             IncidentService::start(context.clone(), view.clone(), lock).map_err(system_error("start a thread"))?;
         let restore = Arc::new(RestoreService::new(context.clone(), commands, self.is_undecided));

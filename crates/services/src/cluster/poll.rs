@@ -29,7 +29,7 @@ use crate::cluster::directory::REFRESH_TIMEOUT;
 use crate::cluster::read_probe;
 use crate::cluster::service::ClusterService;
 use crate::etcd_metrics;
-use crate::members::MembershipView;
+use crate::members::view::MembershipView;
 
 /// The usual timeout for connecting to a launcher, and for each request to it.
 const LAUNCHER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -29,7 +29,7 @@ const STEADY_INTERVAL_FACTOR: u32 = 6;
 /// [`POLL_INTERVAL`] plus its jitter and the timeout for an unreachable server.
 const MAX_AGE: Duration = Duration::from_secs(9);
 /// Maximum age of a view that is shown to an operator, provided that it shows no problems.
-const MAX_FRESH_AGE: Duration = Duration::from_secs(2);
+pub(crate) const MAX_FRESH_AGE: Duration = Duration::from_secs(2);
 /// How long a status request waits for a new poll. An unreachable server takes two seconds to time out, and the
 /// previous poll may still be running.
 const FRESH_TIMEOUT: Duration = Duration::from_secs(5);

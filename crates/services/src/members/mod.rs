@@ -8,14 +8,12 @@ mod error;
 pub mod keep;
 pub mod leader;
 pub mod remove;
+pub mod view;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use error::MembersError;
-use futures_util::future::join_all;
-use quorate_api::client::{ControlCredentials, RemoteConnection, with_timeout};
-use quorate_api::endpoints;
 use quorate_api::members::{MemberItem, MemberList, MemberRef, QuorumSummary};
 use quorate_base::text::escape_control;
 use quorate_base::{clock, random};
@@ -24,8 +22,9 @@ use quorate_etcd::members;
 use quorate_etcd::members::{MembershipError, MembershipRefusal};
 use quorate_plan::membership;
 use quorate_plan::membership::{ClusterSize, ListedMember, Member, MemberLookupError};
+pub use view::MembershipView;
 
-use crate::cluster::{read_probe, roster};
+use crate::cluster::roster;
 use crate::context::ServerContext;
 use crate::snapshots::service::SnapshotService;
 
@@ -61,16 +60,6 @@ impl MembersService {
     pub async fn view(&self) -> Result<MembershipView, MembersError> {
         Ok(query_members(&self.context, members::STATUS_TIMEOUT).await?.0)
     }
-}
-
-/// The member list and each member's etcd status at one point in time.
-#[derive(Clone, Debug)]
-pub struct MembershipView {
-    /// This server's member ID.
-    pub own: u64,
-    /// The leader's member ID, or 0 if there is no leader.
-    pub leader: u64,
-    pub members: Vec<Member>,
 }
 
 /// Lists the members through the local etcd, and queries the status of each. Also returns the connection for further
@@ -119,64 +108,6 @@ pub async fn list(service: &MembersService) -> Result<MemberList, MembersError> 
 }
 
 impl MembershipView {
-    /// Queries the status of `listed` concurrently. `timeout` grows with the election timeout, and `own` is this
-    /// server's member ID. Works even if the local etcd is down.
-    pub async fn query(context: &ServerContext, own: u64, listed: Vec<ListedMember>, timeout: Duration) -> Self {
-        let ask = |listed: ListedMember| async move {
-            let report = members::report_of(&context.data, &listed, context.config.peer_timeout(timeout)).await;
-            let is_self = listed.number() == own;
-            Member {
-                // A new member has no name in etcd yet.
-                node: if is_self { context.config.node_name.clone() } else { context.node_of(&listed) },
-                is_self,
-                is_unmanaged: !is_self && context.directory.unmanaged().contains_key(&listed.id),
-                reason: report.as_ref().err().cloned(),
-                report: report.ok(),
-                shares_database: context.binary.datastore.is_shared(),
-                listed,
-                ..Member::default()
-            }
-        };
-        let mut members = join_all(listed.into_iter().map(ask)).await;
-        Self { own, leader: membership::assign_roles(&mut members), members }
-    }
-
-    /// Asks the launcher of each serving member for that member's faults. A decision that depends on the number of
-    /// tolerated failures needs them.
-    pub async fn load_faults(&mut self, context: &ServerContext) {
-        self.load_faults_within(context, Duration::MAX).await;
-    }
-
-    /// Like [`Self::load_faults`], but treats the faults that are not known after `timeout` as unreported.
-    async fn load_faults_within(&mut self, context: &ServerContext, timeout: Duration) {
-        if !context.binary.datastore.is_etcd() || self.members.len() < 2 {
-            return;
-        }
-        let credentials = ControlCredentials::of_launcher(&context.data).await.ok();
-        let ask = async |member: &Member| {
-            let from_launcher = async {
-                let url = context.directory.control_url(&member.listed.id)?;
-                let credentials = credentials.as_ref()?;
-                let get =
-                    async { RemoteConnection::open(&url, credentials).await?.get(endpoints::POLLED_STATUS).await };
-                with_timeout(context.config.peer_timeout(members::STATUS_TIMEOUT), &url, get).await.ok()
-            };
-            let reported = if member.serves() && !member.is_self { from_launcher.await } else { None };
-            read_probe::faults_of(context, member, reported.as_ref()).await
-        };
-        let asked: Vec<_> = self.members.iter().map(|member| tokio::time::timeout(timeout, ask(member))).collect();
-        let answers = join_all(asked).await;
-        for (member, faults) in self.members.iter_mut().zip(answers) {
-            member.faults = faults.unwrap_or_else(|_| read_probe::unreported(context, member));
-        }
-    }
-
-    /// Returns the member with this ID.
-    #[must_use]
-    pub fn member(&self, id: u64) -> Option<&Member> {
-        self.members.iter().find(|member| member.id() == id)
-    }
-
     /// Returns the member that `name` identifies, or an error if there is no match or several.
     fn select(&self, name: &str) -> Result<&Member, MembersError> {
         membership::select(&self.members, name).map_err(|error| match error {

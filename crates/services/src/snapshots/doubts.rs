@@ -9,8 +9,10 @@ use std::time::Duration;
 use quorate_base::backoff::Backoff;
 use quorate_base::error::{AppError, ReportDeduplicator};
 use quorate_base::job::blocking;
-use quorate_base::log_failure;
+use quorate_base::text::escape_control;
+use quorate_base::{clock, log_failure};
 use quorate_plan::doubt::DoubtMark;
+use quorate_plan::etcd_advisories::SecurityWarning;
 use quorate_plan::history::record::TimelineRecord;
 use quorate_snapshot::archive::store::BucketArchive;
 use quorate_snapshot::catalog::records::{self, RecordFile};
@@ -47,6 +49,7 @@ async fn keep_stored(service: &Arc<SnapshotService>) {
             let (here, there) =
                 tokio::join!(store_locally(service, &marks), Box::pin(store_in_bucket(service, &marks)));
             agreement.update(|state| state.attempted_marks = marks.len());
+            *service.mark_warning.lock() = there.as_ref().err().and_then(|failure| unstored_warning(&marks, failure));
 
             if let Err(failure) = here.and(there) {
                 let report = failure.to_report();
@@ -67,6 +70,23 @@ async fn keep_stored(service: &Arc<SnapshotService>) {
             () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
     }
+}
+
+/// Returns the warning about a failure to store `marks` in the bucket. After a restart, the bucket probably has the
+/// older marks already.
+fn unstored_warning(marks: &[DoubtMark], failure: &AppError) -> Option<SecurityWarning> {
+    let now_ms = clock::unix_millis(clock::now());
+    let newest = marks.iter().max_by_key(|mark| mark.found_ms).filter(|mark| mark.is_recent(now_ms))?;
+
+    Some(SecurityWarning {
+        code: failure.code(),
+        message: format!(
+            "cannot record in the bucket that {} had wrong data, so a restore on a new machine may use its backups: {}",
+            escape_control(&newest.node),
+            failure.to_report().message
+        ),
+        next: "make the bucket reachable. Until then, recover from the disk of another server".to_owned(),
+    })
 }
 
 /// Signs the records of the marks that `stored` lacks. This blocks.

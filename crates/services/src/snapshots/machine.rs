@@ -1,10 +1,13 @@
 //! Notes on which machine this server runs. If its data has run elsewhere, the bucket gets a record of that before it
 //! gets any backup, because this server may be a clone.
 
+use std::collections::BTreeMap;
+
 use quorate_base::clock;
 use quorate_base::error::AppError;
 use quorate_base::host::MachineIdentity;
 use quorate_base::job::blocking;
+use quorate_etcd::cluster::record_file;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::record::{MachineStart, RecordReason, TimelineRecord};
@@ -14,6 +17,8 @@ use quorate_snapshot::catalog::served;
 use quorate_snapshot::store::s3::Bucket;
 use quorate_snapshot::store::s3::store::S3Store;
 
+use crate::agreement::guard;
+use crate::cluster::view::MAX_FRESH_AGE;
 use crate::snapshots::archive::error::NotCompared;
 use crate::snapshots::service::SnapshotService;
 
@@ -35,7 +40,40 @@ pub(super) async fn note_machine(service: &SnapshotService, timeline: &Timeline)
     let update = move || {
         served::update(&data, |served| served.note_machine(MachineIdentity::observe(&data, host.as_deref()), start))
     };
-    Ok(blocking(update).await??.machine_start)
+
+    let noted = blocking(update).await??.machine_start;
+    *service.machine_start_ms.lock() = Some(noted.time_ms);
+    Ok(noted)
+}
+
+/// Returns when the members had first served on their present machines, by member ID, for the manifest of a new
+/// snapshot. A member is left out if that is not known.
+pub(super) async fn visible_starts(service: &SnapshotService) -> Result<BTreeMap<String, u64>, AppError> {
+    let context = &service.context;
+    let settings = service.settings();
+    let mut starts = BTreeMap::new();
+    if !settings.s3.is_on || context.external.is_some() || context.binary.datastore.is_shared() {
+        return Ok(starts);
+    }
+
+    // Without segments, this snapshot may be the only sign that the other members have stayed on their machines.
+    if !settings.uploads_archive() && guard::has_other_voters(context) {
+        let oldest = clock::now().checked_sub(MAX_FRESH_AGE);
+        let view = service.view.fresh().await.filter(|view| Some(view.taken) >= oldest);
+        let statuses = view.iter().flat_map(|view| &view.statuses);
+        starts.extend(statuses.filter_map(|(id, status)| Some((id.clone(), status.snapshots.machine_start_ms?))));
+    }
+
+    let data = context.data.clone();
+    let host = context.config.advertise_host.clone();
+    let own = move || {
+        let served = served::load(&data);
+        let is_noted = served.machine?.is_same(&MachineIdentity::observe(&data, host.as_deref()));
+        let member_id = record_file::load(&data).ok()??.member_id;
+        is_noted.then_some((member_id, served.machine_start.time_ms))
+    };
+    starts.extend(blocking(own).await?);
+    Ok(starts)
 }
 
 /// Returns the record with this server's settings and machine.

@@ -317,6 +317,7 @@ async fn build_request_and_save(
         seal: if external.is_some() { None } else { token::seal_for_snapshot(&service.context).await },
         external: None,
         timeline: super::timelines::for_snapshot(service),
+        machine_starts: Box::pin(super::machine::visible_starts(service)).await?,
         live: (external.is_none() && uses_direct_copy(service)).then(|| live_source(service)),
         last_named: service.last_named.load(Ordering::Relaxed),
         job: job.clone(),

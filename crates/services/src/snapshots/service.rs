@@ -36,6 +36,7 @@ use quorate_snapshot::store::s3::store::cache_path;
 use quorate_snapshot::{list, manifest, save, share};
 use tokio::sync::watch;
 
+use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
 use crate::database_lock::DatabaseLock;
 use crate::live_settings::LiveSettings;
@@ -125,7 +126,12 @@ pub struct SnapshotService {
     pub(crate) record_upload: Mutex<Option<(Timeline, RecordUpload)>>,
     /// Backups up to this revision need no further record of this server's move.
     pub(crate) move_recorded_until: Mutex<Option<i64>>,
+    /// When this server first served on this machine, in Unix milliseconds. It is set once that has been checked.
+    pub machine_start_ms: Mutex<Option<u64>>,
+    pub(crate) view: Arc<ViewService>,
     pub outlook: Mutex<RecoveryOutlook>,
+    /// Set while the mark on a wrong member cannot be stored in the bucket.
+    pub(crate) mark_warning: Mutex<Option<SecurityWarning>>,
     /// The bucket and the timeline of the last survey. Each update has the outlook checked again.
     pub(crate) surveyed: watch::Sender<Option<(BucketArchive, Timeline)>>,
     /// Why the key file for the current token could not be written, if the last attempt failed.
@@ -141,6 +147,7 @@ impl SnapshotService {
         lock: Arc<DatabaseLock>,
         settings: watch::Receiver<SnapshotConfig>,
         uploads: UploadQueue,
+        view: Arc<ViewService>,
     ) -> Self {
         Self {
             context,
@@ -162,7 +169,10 @@ impl SnapshotService {
             served: watch::Sender::default(),
             record_upload: Mutex::default(),
             move_recorded_until: Mutex::default(),
+            machine_start_ms: Mutex::default(),
+            view,
             outlook: Mutex::default(),
+            mark_warning: Mutex::default(),
             surveyed: watch::Sender::new(None),
             key_file_failure: Mutex::default(),
             rotation_snapshot_failure: Mutex::default(),
@@ -186,10 +196,12 @@ impl SnapshotService {
     pub fn backup_warnings(&self) -> Vec<SecurityWarning> {
         let TimelineState { move_warning, conflicts, .. } = self.timelines.borrow().clone();
         let RecoveryOutlook { warning, rollback } = self.outlook.lock().clone();
-        if !conflicts.is_empty() || rollback.is_some() {
-            return Vec::new();
+
+        let mut warnings = Vec::from_iter(self.mark_warning.lock().clone());
+        if conflicts.is_empty() && rollback.is_none() {
+            warnings.extend(warning.into_iter().chain(move_warning));
         }
-        warning.into_iter().chain(move_warning).collect()
+        warnings
     }
 
     /// Has the outlook checked again at once, because the bucket may show a loss.

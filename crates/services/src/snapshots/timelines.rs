@@ -367,7 +367,6 @@ impl TimelineKeeper {
         // The other servers may not have recorded their part of the move yet.
         let is_moving = machine_start.moved_at.is_some()
             && clock::unix_millis(clock::now()).abs_diff(machine_start.time_ms) <= MAX_START_SPREAD_MS;
-        let is_unwritten = machine_start.has_written == Some(false);
         missing.extend(settings_record(service, &catalog, timeline, machine_start));
 
         if !missing.is_empty() {
@@ -412,7 +411,7 @@ impl TimelineKeeper {
         service.surveyed.send_replace(catalog.bucket.clone().map(|bucket| (bucket, timeline.clone())));
 
         // Without the archive, only a survey shows a copy that its original has uploaded a snapshot.
-        let may_be_outlived = is_unwritten && chooses_timeline(service) && catalog.is_pruning_paused();
+        let may_be_outlived = chooses_timeline(service) && catalog.is_pruning_paused();
         Ok(if is_moving {
             poll_interval().min(MOVE_INTERVAL)
         } else if is_complete && !has_open_claims && !may_be_outlived {

@@ -211,7 +211,7 @@ impl Catalog {
             return Err(self.mixed_error(timeline, ends).await);
         }
 
-        Ok(())
+        self.refuse_contested_move(point)
     }
 
     /// Returns roughly when `point` was written, in Unix milliseconds.

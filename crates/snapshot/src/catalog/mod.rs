@@ -150,6 +150,7 @@ fn facts_of(listed: &ListedSnapshot, keys: &BackupKeys) -> Option<SnapshotFacts>
         created_ms: listed.created.saturating_mul(1000),
         node: manifest.node.clone(),
         lineage: manifest.lineage.iter().map(|life| life.cluster_id.clone()).collect(),
+        machine_starts: manifest.machine_starts.clone(),
         has_keys: manifest.keys > 0,
         is_local: false,
         is_damaged: !is_usable(listed),
@@ -377,12 +378,7 @@ impl Catalog {
 
         self.choice = self.graph.choose(&self.viewer);
 
-        let histories = self.graph.histories();
-        let unsaved = histories.iter().flat_map(|history| {
-            history.past.iter().take_while(|timeline| self.graph.newest_on(&self.facts, timeline).is_none())
-        });
-        let parents: Vec<_> = unsaved.filter_map(|timeline| self.graph.parent(timeline)).cloned().collect();
-        for parent in parents {
+        for parent in self.graph.fallback_points(&self.facts) {
             self.list_around(&parent).await?;
         }
 

@@ -1,16 +1,16 @@
 //! Describes the moves of a cluster to other machines, and pauses pruning after them, because the new machine may be a
-//! clone. A move never keeps a restore from choosing the newest state. `quorate_plan::history::moved` finds the moves.
+//! clone. A move only keeps a restore from choosing the newest state if the earlier machine has backed up writes too.
+//! `quorate_plan::history::moved` finds the moves.
 
 use quorate_base::clock;
-use quorate_base::error::ErrorCode;
+use quorate_base::error::{AppError, ErrorCode, diagnostic};
 use quorate_base::text::escape_control;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::etcd_advisories::SecurityWarning;
-use quorate_plan::history::moved::{
-    ClusterMove, confirming_record, first_of_each_start, first_written_copy, moves_on, pruning_resumes_ms,
-};
+use quorate_plan::history::facts::SnapshotFacts;
+use quorate_plan::history::moved::{ClusterMove, confirming_record, first_of_each_start, moves_on, pruning_resumes_ms};
 use quorate_plan::history::record::TimelineRecord;
 
 use crate::archive::describe::zoned_second;
@@ -18,6 +18,25 @@ use crate::catalog::Catalog;
 
 /// The number of moves that a plan names. The newest are chosen.
 const MAX_NAMED_MOVES: usize = 3;
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the newest state is ambiguous, because the data was started on another machine at {moved}, and both machines have \
+     backed up writes since"
+)]
+struct BothMachinesWrote {
+    moved: String,
+    /// The name of the earlier machine's newest backup.
+    original: String,
+    copy: String,
+}
+
+diagnostic! { BothMachinesWrote {
+    Self { original, copy, .. } => SnapshotAmbiguous(
+        "to keep the writes of the earlier machine, restore {original}. To keep the writes of the new machine, restore \
+         {copy}. If the new machine runs the real cluster, run `quorate backups confirm` there"
+    ),
+}}
 
 impl Catalog {
     fn unconfirmed_moves(&self, timeline: &Timeline) -> Vec<ClusterMove<'_>> {
@@ -47,15 +66,30 @@ impl Catalog {
     }
 
     /// Returns the point at which a copy of the viewer has started on `timeline`, if that copy has backed up a write.
-    /// After a confirmation, that only counts for a single server, because a member of a cluster catches up with the
-    /// copies.
     #[must_use]
     pub fn copied_at(&self, timeline: &Timeline) -> Option<ArchivePoint> {
-        let mut moves = self.unconfirmed_moves(timeline);
-        moves.retain(|one| one.point.timeline == *timeline);
-        moves.extend(moves_on(&self.settings_records, timeline).into_iter().filter(|one| one.start.quorum == 1));
+        let is_own_copy = |one: &ClusterMove<'_>| self.is_viewers_copy(one);
+        self.graph.copied_at(&self.settings_records, &self.facts.records, timeline, is_own_copy).cloned()
+    }
 
-        first_written_copy(&moves, |one| self.is_viewers_copy(one)).cloned()
+    /// Fails if `point`, which quorate has chosen, may be from an original or from its copy.
+    pub(super) fn refuse_contested_move(&self, point: &ArchivePoint) -> Result<(), AppError> {
+        let Some(contested) = self.graph.contested_move(&self.facts, &self.settings_records, point) else {
+            return Ok(());
+        };
+
+        let revision = self.facts.index.last_revision(&point.timeline).unwrap_or(point.revision);
+        let end = ArchivePoint { timeline: point.timeline.clone(), revision };
+        let name_of = |snapshot: &SnapshotFacts| {
+            let at = ArchivePoint { timeline: point.timeline.clone(), revision: snapshot.revision };
+            if snapshot.is_archive_base { at.to_string() } else { escape_control(&snapshot.name) }
+        };
+        let failure = BothMachinesWrote {
+            moved: zoned_second(contested.time_ms),
+            original: name_of(contested.original),
+            copy: contested.copy.map_or_else(|| end.to_string(), name_of),
+        };
+        Err(failure.into())
     }
 
     /// Returns the point at which the viewer has moved on `timeline`, if its previous machine has backed up other

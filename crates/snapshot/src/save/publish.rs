@@ -103,6 +103,7 @@ pub(super) fn write_manifest(
         compact_revision: timeline.and(inspection.compact_revision),
         auth: timeline
             .map(|_| AuthVersion { revision: inspection.auth_revision.max(1), is_enabled: inspection.auth_enabled }),
+        machine_starts: request.machine_starts.clone(),
         encryption: request.protection.encryption.clone(),
         signature: None,
     };

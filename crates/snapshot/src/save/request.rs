@@ -44,6 +44,8 @@ pub struct SaveRequest {
     pub external: Option<ExternalOrigin>,
     /// The timeline of the archive that is being recorded, if any.
     pub timeline: Option<Timeline>,
+    /// The value of the manifest's field of this name.
+    pub machine_starts: BTreeMap<String, u64>,
     /// The running etcd's data, if a direct copy is allowed.
     pub live: Option<LiveSource>,
     /// The timestamp in the newest name that has been used, or 0 if there is none. The new name must be later, because

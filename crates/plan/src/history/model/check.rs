@@ -50,6 +50,9 @@ pub fn check_machine(world: &World, at: usize, times: &[u64]) -> Result<(), Viol
     let answer = catalog.newest(&viewer, world.sabotage);
     check_newest(&view, &viewer, &answer)?;
 
+    let objection = world.objection_to_moves(at, &catalog, &answer.points);
+    require!(objection.is_none(), NeedlessRefusal, "after a move: {objection:?}");
+
     let reordered: Vec<_> = files.iter().rev().chain(files.iter().step_by(3)).copied().collect();
     let mut full = ModelCatalog::open(&reordered, world.generation, Listing::Full);
     let other = full.newest(&viewer, world.sabotage);

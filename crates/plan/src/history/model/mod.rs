@@ -5,6 +5,7 @@
 //! show the truth is marked as an **Exception**.
 
 mod check;
+mod moves;
 mod oracle;
 mod query;
 mod sabotage;
@@ -17,8 +18,10 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use sabotage::Sabotage;
-use steps::{STEP_MS, Scenario, Step, any_scenario};
+use steps::{STEP_MS, Scenario, Step, any_scenario, harmless_scenario};
 use world::{BARE, MACHINES, World};
+
+use crate::archive::resolve::ArchivePoint;
 
 fn run(scenario: &Scenario, sabotage: Option<Sabotage>) -> Result<(), Violation> {
     let mut world = World::new(scenario, sabotage);
@@ -52,6 +55,25 @@ proptest! {
             prop_assert!(false, "{kind:?} at {detail}");
         }
     }
+
+    #[test]
+    fn recovery_after_harmless_events_has_every_uploaded_write(scenario in harmless_scenario()) {
+        let mut world = World::new(&scenario, None);
+        for &step in scenario.steps.iter().chain(&[Step::Idle]) {
+            world.apply(step);
+        }
+
+        let timeline = world.serving(0).unwrap();
+        let last_write = ArchivePoint { revision: world.oracle.timelines[&timeline].revision(), timeline };
+        let answer = world.catalog(BARE).newest(&world.viewer(BARE), None);
+        prop_assert!(answer.choice.chosen().is_some(), "{answer:?}");
+        prop_assert_eq!(answer.points, [last_write]);
+
+        for at in 0..=BARE {
+            let checked = check_machine(&world, at, &[]);
+            prop_assert!(checked.is_ok(), "n{at}: {checked:?}");
+        }
+    }
 }
 
 /// Returns how `steps` fail with `sabotage`. They must pass without it.
@@ -59,6 +81,13 @@ fn violation(steps: &[Step], sabotage: Sabotage) -> ViolationKind {
     let scenario = Scenario { legacy: [false; MACHINES], members: 1, steps: steps.to_vec() };
     run(&scenario, None).unwrap();
     run(&scenario, Some(sabotage)).unwrap_err().kind
+}
+
+/// Regression test. The segments were not listed for the parent of a parent, so an older state seemed to be the newest.
+#[test]
+fn restore_of_a_restore_without_backups_falls_back_to_the_first_parent() {
+    let steps = [Step::Stop(0), Step::Restore(0, 3), Step::Rotate, Step::RollBack(0), Step::Idle, Step::Restore(0, 1)];
+    run(&Scenario { legacy: [false; MACHINES], members: 2, steps: steps.to_vec() }, None).unwrap();
 }
 
 #[test]
@@ -76,6 +105,11 @@ fn the_model_finds_a_rehearsal_that_replaces_its_original() {
 #[test]
 fn the_model_finds_needless_refusals() {
     assert_eq!(violation(&[Step::Write(0)], Sabotage::AlwaysRefuse), ViolationKind::NeedlessRefusal);
+}
+
+#[test]
+fn the_model_finds_a_fork_after_an_abandoned_move() {
+    assert_eq!(violation(&[Step::AbandonMove(0)], Sabotage::EveryMoveWrites), ViolationKind::NeedlessRefusal);
 }
 
 /// The steps above are chosen by hand. This shows that the generator reaches such cases too.

@@ -11,4 +11,6 @@ pub enum Sabotage {
     AlwaysRefuse,
     /// Snapshots that need another token are never mentioned.
     HideOtherTokens,
+    /// A copy counts as a clone before it has backed up a write.
+    EveryMoveWrites,
 }

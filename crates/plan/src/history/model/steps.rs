@@ -13,7 +13,7 @@ use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::history::facts::SnapshotFacts;
 use crate::history::prune::CLAIM_WAIT_MS;
-use crate::history::record::{DivergenceCause, RecordReason, TimelineRecord};
+use crate::history::record::{DivergenceCause, MachineStart, RecordReason, TimelineRecord};
 use crate::history::served::DataOrigin;
 
 const MAX_STEPS: usize = 40;
@@ -55,6 +55,12 @@ pub enum Step {
     BootImage(usize),
     /// A machine becomes a clone of another server, which can only reach the bucket.
     Clone(usize),
+    /// One server gets a new MAC address or UUID, or its data directory is copied. Several of these are a rolling move.
+    Move(usize),
+    /// The same for all members of a cluster at once.
+    MoveCluster(usize),
+    /// A copy of all members starts and uploads a snapshot, but is given up before any client has written to it.
+    AbandonMove(usize),
     /// A backup job uploads a snapshot, but its token has been changed without a rotation.
     BackUpWithOtherToken(usize),
     /// Rotates the token and the CAs.
@@ -104,7 +110,19 @@ fn ordinary_step() -> impl Strategy<Value = Step> {
         5 => on(Step::Prune),
         1 => Just(Step::Plant),
         1 => on(Step::Upgrade),
+        5 => harmless_event(),
     ]
+}
+
+fn harmless_event() -> impl Strategy<Value = Step> {
+    prop_oneof![2 => on(Step::Move), 2 => on(Step::MoveCluster), 1 => on(Step::AbandonMove)]
+}
+
+/// Generates the scenarios in which a cluster only does its daily work, and changes its machines.
+pub fn harmless_scenario() -> impl Strategy<Value = Scenario> {
+    let work = prop_oneof![on(Step::Write), on(Step::Snapshot), on(Step::Upload), on(Step::Poll), on(Step::Prune)];
+    let steps = vec(prop_oneof![6 => work, 1 => Just(Step::Idle), 4 => harmless_event()], 0..=MAX_STEPS);
+    (1..=MACHINES, steps).prop_map(|(members, steps)| Scenario { legacy: [false; MACHINES], members, steps })
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -176,6 +194,9 @@ impl World {
             Step::RollBack(at) => self.roll_back(at),
             Step::BootImage(at) => self.diverge(at, None),
             Step::Clone(at) => self.diverge((at + 1) % MACHINES, Some(at)),
+            Step::Move(at) => self.move_servers(&[at]),
+            Step::MoveCluster(at) => self.move_servers(&self.cluster_of(at)),
+            Step::AbandonMove(at) => self.abandon_move(&self.cluster_of(at)),
             Step::Rotate => self.rotate(),
             Step::ShiftClock(at, offset_ms) => {
                 self.machines[at].clock_offset_ms = offset_ms;
@@ -260,6 +281,7 @@ impl World {
     /// Starts a server with the data that it has.
     fn serve(&mut self, at: usize) {
         self.machines[at].state = ServerState::Running;
+        self.note_first_start(at);
         self.record_changes(at, true);
         self.survey(at);
     }
@@ -431,6 +453,7 @@ impl World {
         let image = Machine { retired: None, files: Vec::new(), ..self.machines[original].clone() };
         for at in clone.map_or(members, |clone| vec![clone]) {
             self.machines[at] = image.clone();
+            self.machines[at].served.machine_start = MachineStart::default();
             self.machines[at].data.as_mut().unwrap().timeline = new.clone();
             let record = TimelineRecord::new(new.clone(), RecordReason::Continued, &node_name(at), self.clock(at));
             self.save(at, &new, FileContent::Record(record.diverging(shared.clone(), DivergenceCause::WentBack)));

@@ -117,17 +117,12 @@ impl ModelCatalog {
         catalog
     }
 
-    /// Lists the segments around the parent of each timeline that has no backups yet.
+    /// Lists the segments around the points that a history without backups of its own falls back to.
     fn list_parents(&mut self) {
         if self.unlisted.is_empty() {
             return;
         }
-        let histories = self.graph.histories();
-        let unsaved = histories.iter().flat_map(|history| {
-            history.past.iter().take_while(|timeline| self.graph.newest_on(&self.facts, timeline).is_none())
-        });
-        let parents: Vec<ArchivePoint> = unsaved.filter_map(|timeline| self.graph.parent(timeline)).cloned().collect();
-        for ArchivePoint { timeline, revision } in parents {
+        for ArchivePoint { timeline, revision } in self.graph.fallback_points(&self.facts) {
             if let Some(range) = self.intervals(&timeline).around_revision(revision) {
                 self.list_range(&timeline, &range);
             }

@@ -55,6 +55,8 @@ pub struct World {
     pub bucket: Vec<BackupFile>,
     /// The snapshots in the bucket that the token does not open.
     pub unopened: Vec<SnapshotFacts>,
+    /// The records in the bucket that say on which machine a server runs. A catalog keeps them out of its graph.
+    pub settings: Vec<TimelineRecord>,
     /// The true time.
     pub now_ms: u64,
     /// The number of times that the token and the CAs have been rotated.
@@ -157,6 +159,7 @@ impl World {
             created_ms: self.clock(at) / 1000 * 1000,
             node: node_name(at),
             lineage,
+            machine_starts: self.visible_starts(at),
             has_keys: truth.has_keys_at(truth.revision()),
             is_archive_base,
             ..SnapshotFacts::default()
@@ -203,6 +206,7 @@ impl World {
 
     /// Uploads the snapshots of a server's timeline, and the segments that extend the bucket's archive.
     pub fn upload(&mut self, at: usize) {
+        self.note_upload(at);
         let timeline = self.serving(at).unwrap();
         let there = self.bucket.iter().filter(|file| file.timeline == timeline).flat_map(BackupFile::changes);
         let end = there.map(|change| change.revision).max();

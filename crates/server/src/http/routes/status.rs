@@ -331,6 +331,7 @@ fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus
     SnapshotsStatus {
         timeline_record: timelines::record_upload(&state.snapshots),
         timeline: timelines::served_without_archive(&state.snapshots),
+        machine_start_ms: *state.snapshots.machine_start_ms.lock(),
         agreement: state.context.agreement.status(),
         other_timelines,
         dir: quorate_services::snapshots::service::dir(&state.snapshots).display().to_string(),
