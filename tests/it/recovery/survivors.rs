@@ -6,8 +6,10 @@ use quorate_base::error::ErrorCode;
 
 use super::{cluster_record, json, restore, restored, value};
 use crate::archive::{flush, put, wait_restorable};
-use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, Node, TOKEN, delete_dir, eventually};
+use crate::cluster::join::wait_for_voters;
+use crate::cluster::wrong_data::save;
+use crate::kit::s3::{Fault, Seen, Store};
+use crate::kit::{Cluster, Etcd, Node, Ran, TOKEN, delete_dir, eventually};
 use crate::recovery::new_machine::{bare_machine, restore_from};
 
 const FOLDER: &str = "s3://backups/prod/";
@@ -158,4 +160,30 @@ fn emptied_first_server_finds_its_running_cluster_through_the_backup() {
     assert!(record["former_servers"].to_string().contains(&cluster[1].control_url()), "{record:#}");
     // The other servers compare their data with this state when they return.
     assert!(record["lives"][0]["restored"]["revision"].is_i64(), "{record:#}");
+}
+
+/// Regression test: the restore failed after its download, because it could not announce itself to that server.
+#[test]
+fn server_that_stops_during_a_restore_counts_as_silent() {
+    let store = Store::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| node.config(&store.config()));
+    cluster.start_in_order();
+    cluster.all(|node| wait_for_voters(node, 2));
+    put(&cluster[0], "key", "value");
+    let name = save(&cluster[0], "named");
+    cluster[0].stop();
+    eventually("the loss of the quorum", || (!cluster[1].is_serving()).then_some(()));
+
+    // The download waits for a timeout before it tries again.
+    let object = format!("/backups/prod/{name}");
+    let is_download = move |seen: &Seen| seen.method == "GET" && seen.path == object;
+    store.inject(Fault::Silence, 0, 2, is_download.clone());
+    store.seen();
+    let mut command = cluster[0].server_command();
+    command.args(["--cluster-reset", &format!("--cluster-reset-restore-path={FOLDER}{name}"), "--yes"]);
+    let restoring = std::thread::spawn(move || Ran::of(&command.output().unwrap()));
+
+    eventually("the download", || store.seen().iter().any(&is_download).then_some(()));
+    cluster[1].kill_launcher();
+    restoring.join().unwrap().exits(0, &["no longer responds"]);
 }

@@ -253,7 +253,7 @@ async fn recover_this_server(
         Some(Box::pin(lock_and_settle(config, data, options)).await?)
     };
 
-    let peers = Box::pin(check_other_servers(&mut operation, kind)).await?;
+    let mut peers = Box::pin(check_other_servers(&mut operation, kind)).await?;
 
     // Unless this is an undo, the dry run and the real run both start with `RecoveryOperation::check`.
     let mut report = if options.dry_run {
@@ -271,6 +271,7 @@ async fn recover_this_server(
 
     // Add what the operation means for the other servers and for the clients.
     report.notes.append(&mut operation.warnings);
+    peers.silent.extend(operation.announcement.take().into_iter().flat_map(|announcement| announcement.silent));
     let serving = report.returns_to.as_deref().map(|cluster| peers.nodes_with_quorum(cluster)).unwrap_or_default();
     let mut report = adjust_for_shared_database(report, source_datastore, target_datastore);
 
