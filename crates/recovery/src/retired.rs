@@ -334,8 +334,8 @@ pub fn named(data: &DataDir, path: &Path) -> Option<PathBuf> {
 pub fn wrong_data_warning(data: &DataDir, path: &Path) -> Option<String> {
     let resolved = std::fs::canonicalize(path).ok()?;
     let record_in = |dir: &Path| read_record(&DirHandle::open_untrusted(dir).ok()?).ok()?;
-    // The longest path in such a directory is `member/snap/db`.
-    let record = resolved.ancestors().take(4).find_map(record_in)?;
+    // The longest path in such a directory is `member/snap/db`. The record in `server` is about the data in use.
+    let record = resolved.ancestors().take(4).filter(|dir| !dir.ends_with("server")).find_map(record_in)?;
 
     let difference = agreement_file::difference_of(data, &record)?;
     Some(format!("{} may have wrong data, because it is from a member that {}", path.display(), difference.clause()))

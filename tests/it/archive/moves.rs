@@ -82,6 +82,30 @@ fn restore_after_a_move_names_the_state_before_it() {
     assert!(!new_machine_plan(&store, &[]).contains(&before));
 }
 
+/// The server's own snapshots from before the change must not count as those of an original.
+#[test]
+fn hardware_that_changes_under_a_running_server_asks_nothing() {
+    let store = Store::start();
+    let mut node = machine(&store).env("QUORATE_TEST_ARCHIVE_PRUNE_MS", "1000");
+    resume(&mut node);
+    write(&node, 3, "before");
+    node.quorate(&["backup"]).succeeds();
+
+    let path = node.server_dir().join("timeline.json");
+    let mut served: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    served["machine"]["place"] = "elsewhere".into();
+    let changed = path.with_extension("changed");
+    fs::write(&changed, served.to_string()).unwrap();
+    fs::rename(changed, &path).unwrap();
+    eventually("the move", || warns_of_move(&node).then_some(()));
+
+    write(&node, 1, "after");
+    node.quorate(&["backup"]).succeeds();
+    wait_uploaded(&node);
+    node.stop();
+    assert!(new_machine_plan(&store, &[]).contains("another machine"));
+}
+
 #[test]
 fn pruning_resumes_a_week_after_a_move() {
     let store = Store::start();

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::archive::{json, put, revision, value_at};
 use crate::cluster::join::wait_for_voters;
 use crate::kit::divergence::{change_value, copy_database, lose_writes, repeat_writes};
-use crate::kit::s3::Store;
+use crate::kit::s3::{Fault, Store};
 use crate::kit::{Cluster, Etcd, Node, TOKEN, Writer, eventually, files_under};
 use crate::recovery::new_machine::{bare_machine, restore_from, restore_from_url};
 
@@ -120,11 +120,19 @@ fn member_that_lost_writes_is_named_and_waits_for_the_end_of_maintenance() {
 
     let older = write_between_two_stops(&mut cluster, 2);
     lose_writes(&cluster[2], &older);
+    let denied = Fault::Answer(403, "AccessDenied", "denied", Vec::new());
+    store.inject(denied, 0, usize::MAX, |seen| seen.is("PUT", ".timelines"));
     cluster[2].start();
     for node in cluster.nodes() {
         node.wait_event("member-differs", &["node3", "lacks writes"]);
         node.hint(ErrorCode::CopiesDiffer, "node3");
     }
+
+    // The status warns until the bucket has the mark.
+    let warns = || cluster[0].status_json()["warnings"].to_string().contains("node3 had wrong data");
+    eventually("the warning", || warns().then_some(()));
+    store.heal();
+    eventually("the mark", || (!warns()).then_some(()));
     assert_eq!(served_value(&cluster[2], "/app/late"), None);
 
     // Its snapshots are doubtful from the start, and its data is never kept without --force.

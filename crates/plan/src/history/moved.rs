@@ -28,8 +28,10 @@ pub struct ContestedMove<'a> {
     pub time_ms: u64,
     /// The newest snapshot from the original's machines.
     pub original: &'a SnapshotFacts,
-    /// The newest of the other snapshots since the move. Without it, the copy's writes are only in segments.
+    /// The newest snapshot since the move that is known to be from the copy's machines.
     pub copy: Option<&'a SnapshotFacts>,
+    /// The last revision in a segment, if that is after the move. Either machine may have written it.
+    pub archived: Option<i64>,
 }
 
 fn signed(records: &[KnownRecord]) -> impl Iterator<Item = &TimelineRecord> {
@@ -84,6 +86,11 @@ impl ClusterMove<'_> {
     fn is_bypassed_by(&self, snapshot: &SnapshotFacts) -> bool {
         let since_ms = snapshot.machine_starts.get(&self.start.member_id);
         snapshot.revision > self.point.revision && since_ms.is_some_and(|since_ms| *since_ms < self.start.time_ms)
+    }
+
+    /// Checks whether `snapshot` was taken while this move's member was on its new machine, or on a later machine.
+    fn is_followed_by(&self, snapshot: &SnapshotFacts) -> bool {
+        snapshot.machine_starts.get(&self.start.member_id).is_some_and(|since_ms| *since_ms >= self.start.time_ms)
     }
 
     /// Checks whether a copy of a server has made this move. That server has had the `member_ids`, and has been on its
@@ -164,10 +171,16 @@ impl TimelineGraph {
             };
             let original = snapshots().filter(is_evidence).max_by_key(|one| one.revision)?;
 
-            let later = snapshots().filter(|one| one.revision > moved.point.revision && bypassed_members(one) == 0);
-            let copy = later.max_by_key(|one| one.revision);
-            let has_segments = facts.index.segments_of(timeline).any(|one| one.name.last > moved.point.revision);
-            (copy.is_some() || has_segments).then_some(ContestedMove { time_ms: moved.start.time_ms, original, copy })
+            let others = || snapshots().filter(|one| one.revision > moved.point.revision && bypassed_members(one) == 0);
+            let is_copys = |snapshot: &&SnapshotFacts| {
+                moves.iter().any(|one| moved.is_together_with(one) && one.is_followed_by(snapshot))
+            };
+            let copy = others().filter(is_copys).max_by_key(|one| one.revision);
+            let archived = facts.index.segments_of(timeline).map(|one| one.name.last).max();
+            let archived = archived.filter(|last| *last > moved.point.revision);
+
+            let contested = ContestedMove { time_ms: moved.start.time_ms, original, copy, archived };
+            (others().next().is_some() || archived.is_some()).then_some(contested)
         };
         moves.iter().filter(|one| one.point.revision < point.revision && one.has_written(&moves)).find_map(contest)
     }
@@ -360,6 +373,7 @@ mod tests {
             ("a failed upload of the copy", vec![original(9)], 9, false, None),
             ("an original that is behind", vec![original(6), copy.clone()], 8, false, Some(6)),
             ("an original that is ahead", vec![original(9), copy.clone()], 9, false, Some(9)),
+            ("a snapshot of unknown origin", vec![original(6), copy.clone(), snapshot(9, &[])], 9, false, Some(6)),
             ("the state before the move", vec![original(9), copy.clone()], 5, false, None),
             ("a confirmed copy", vec![original(6), copy.clone()], 8, true, None),
             ("the original of a confirmed copy", vec![original(9), copy.clone()], 9, true, Some(9)),
@@ -372,7 +386,8 @@ mod tests {
 
             let facts = BackupFacts { snapshots, records, ..BackupFacts::default() };
             let found = TimelineGraph::new(&facts).contested_move(&facts, &starts, &point("a", at));
-            assert_eq!(found.map(|contested| contested.original.revision), expected, "{what}");
+            assert_eq!(found.as_ref().map(|contested| contested.original.revision), expected, "{what}");
+            assert!(found.is_none_or(|contested| contested.copy == Some(&copy)), "{what}");
         }
     }
 

@@ -40,6 +40,7 @@ async fn keep_stored(service: &Arc<SnapshotService>) {
     let mut backoff = RETRY_BACKOFF;
     let mut logged = ReportDeduplicator::default();
     let mut stored = 0;
+    let mut uploaded = 0;
 
     loop {
         let marks = agreement.marks();
@@ -47,9 +48,10 @@ async fn keep_stored(service: &Arc<SnapshotService>) {
 
         if !marks.is_empty() {
             let (here, there) =
-                tokio::join!(store_locally(service, &marks), Box::pin(store_in_bucket(service, &marks)));
+                tokio::join!(store_locally(service, &marks), Box::pin(store_in_bucket(service, &marks, &mut uploaded)));
             agreement.update(|state| state.attempted_marks = marks.len());
-            *service.mark_warning.lock() = there.as_ref().err().and_then(|failure| unstored_warning(&marks, failure));
+            let pending = marks.get(uploaded..).unwrap_or_default();
+            *service.mark_warning.lock() = there.as_ref().err().and_then(|failure| unstored_warning(pending, failure));
 
             if let Err(failure) = here.and(there) {
                 let report = failure.to_report();
@@ -81,7 +83,7 @@ fn unstored_warning(marks: &[DoubtMark], failure: &AppError) -> Option<SecurityW
     Some(SecurityWarning {
         code: failure.code(),
         message: format!(
-            "cannot record in the bucket that {} had wrong data, so a restore on a new machine may use its backups: {}",
+            "the bucket may not show yet that {} had wrong data, so a restore from it could use those backups: {}",
             escape_control(&newest.node),
             failure.to_report().message
         ),
@@ -113,7 +115,8 @@ async fn store_locally(service: &Arc<SnapshotService>, marks: &[DoubtMark]) -> R
     stored.await?
 }
 
-async fn store_in_bucket(service: &SnapshotService, marks: &[DoubtMark]) -> Result<(), AppError> {
+/// Sets `uploaded` to the number of `marks` as soon as the bucket has their records.
+async fn store_in_bucket(service: &SnapshotService, marks: &[DoubtMark], uploaded: &mut usize) -> Result<(), AppError> {
     let s3 = service.settings().s3;
     if !s3.is_on {
         return Ok(());
@@ -126,6 +129,7 @@ async fn store_in_bucket(service: &SnapshotService, marks: &[DoubtMark]) -> Resu
     for file in blocking(move || missing_records(&wanted, &stored)).await?? {
         file.upload(&bucket.0).await?;
     }
+    *uploaded = marks.len();
 
     Box::pin(bucket.flag_doubtful(marks)).await?;
     service.bucket.request_check();

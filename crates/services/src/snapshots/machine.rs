@@ -20,6 +20,7 @@ use quorate_snapshot::store::s3::store::S3Store;
 use crate::agreement::guard;
 use crate::cluster::view::MAX_FRESH_AGE;
 use crate::snapshots::archive::error::NotCompared;
+use crate::snapshots::archive::moments::connect;
 use crate::snapshots::service::SnapshotService;
 
 /// Notes that the server is serving `timeline` on this machine, and returns when it first did so.
@@ -29,7 +30,12 @@ pub(super) async fn note_machine(service: &SnapshotService, timeline: &Timeline)
     // A copy of a server whose data is elsewhere cannot diverge from it.
     if context.external.is_none() && !context.binary.datastore.is_shared() {
         let facts = context.facts().map_err(|_| NotCompared)?;
-        let revision = service.archive.start_revision().unwrap_or(facts.revision);
+        let revision = if service.machine_start_ms.lock().is_some() {
+            // A network card can be replaced while the server runs, and the snapshots until then are its own.
+            connect(service).await?.revision().await?
+        } else {
+            service.archive.start_revision().unwrap_or(facts.revision)
+        };
         start.moved_at = Some(ArchivePoint { timeline: timeline.clone(), revision });
         start.quorum = quorum(facts.members);
         start.member_id = facts.member_id;
@@ -42,7 +48,9 @@ pub(super) async fn note_machine(service: &SnapshotService, timeline: &Timeline)
     };
 
     let noted = blocking(update).await??.machine_start;
-    *service.machine_start_ms.lock() = Some(noted.time_ms);
+    if service.machine_start_ms.lock().replace(noted.time_ms) != Some(noted.time_ms) {
+        *service.move_recorded_until.lock() = None;
+    }
     Ok(noted)
 }
 

@@ -300,6 +300,7 @@ async fn build_request_and_save(
         blocking(move || save::prepare_own_dir(&own)).await??;
     }
 
+    let machine_starts = Box::pin(super::machine::visible_starts(service)).await?;
     let external = service.context.external.as_ref();
     let request = SaveRequest {
         dir: command.dir.unwrap_or_else(|| dir(service)),
@@ -317,7 +318,7 @@ async fn build_request_and_save(
         seal: if external.is_some() { None } else { token::seal_for_snapshot(&service.context).await },
         external: None,
         timeline: super::timelines::for_snapshot(service),
-        machine_starts: Box::pin(super::machine::visible_starts(service)).await?,
+        machine_starts,
         live: (external.is_none() && uses_direct_copy(service)).then(|| live_source(service)),
         last_named: service.last_named.load(Ordering::Relaxed),
         job: job.clone(),

@@ -26,15 +26,14 @@ const MAX_NAMED_MOVES: usize = 3;
 )]
 struct BothMachinesWrote {
     moved: String,
-    /// The name of the earlier machine's newest backup.
-    original: String,
-    copy: String,
+    /// Says which backup has the writes of which machine.
+    choices: Vec<String>,
 }
 
 diagnostic! { BothMachinesWrote {
-    Self { original, copy, .. } => SnapshotAmbiguous(
-        "to keep the writes of the earlier machine, restore {original}. To keep the writes of the new machine, restore \
-         {copy}. If the new machine runs the real cluster, run `quorate backups confirm` there"
+    Self { choices, .. } => SnapshotAmbiguous(
+        "name the backup to restore. {}. If the new machine runs the real cluster, run `quorate backups confirm` there",
+        choices.join(". ")
     ),
 }}
 
@@ -78,18 +77,17 @@ impl Catalog {
             return Ok(());
         };
 
-        let revision = self.facts.index.last_revision(&point.timeline).unwrap_or(point.revision);
-        let end = ArchivePoint { timeline: point.timeline.clone(), revision };
+        let moment = |revision| ArchivePoint { timeline: point.timeline.clone(), revision }.to_string();
         let name_of = |snapshot: &SnapshotFacts| {
-            let at = ArchivePoint { timeline: point.timeline.clone(), revision: snapshot.revision };
-            if snapshot.is_archive_base { at.to_string() } else { escape_control(&snapshot.name) }
+            if snapshot.is_archive_base { moment(snapshot.revision) } else { escape_control(&snapshot.name) }
         };
-        let failure = BothMachinesWrote {
-            moved: zoned_second(contested.time_ms),
-            original: name_of(contested.original),
-            copy: contested.copy.map_or_else(|| end.to_string(), name_of),
-        };
-        Err(failure.into())
+
+        let mut choices = vec![format!("The earlier machine's last snapshot is {}", name_of(contested.original))];
+        choices.extend(contested.copy.map(|copy| format!("The new machine's last snapshot is {}", name_of(copy))));
+        if let Some(last) = contested.archived {
+            choices.push(format!("The archived changes end at {}, and can be from either machine", moment(last)));
+        }
+        Err(BothMachinesWrote { moved: zoned_second(contested.time_ms), choices }.into())
     }
 
     /// Returns the point at which the viewer has moved on `timeline`, if its previous machine has backed up other
