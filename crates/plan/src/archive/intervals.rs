@@ -1,13 +1,33 @@
 //! Decides which part of a timeline has to be listed. A year has millions of segments, so a lookup only lists the
 //! *intervals* that it needs. An interval is the range of revisions between two bases.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use crate::archive::index::ArchiveIndex;
+use crate::archive::index::{ArchiveIndex, StoredSegment};
 use crate::archive::name::Timeline;
 
 /// Stands for the end of a timeline in a range of revisions.
 pub const END: i64 = i64::MAX / 2;
+/// A page of a listing has 1,000 objects. This leaves room for a bucket whose segments are a little shorter.
+const SEGMENTS_PER_PAGE: usize = 900;
+
+/// Divides the revisions of `timeline` from `from` onwards into ranges that probably fit one page of the bucket's
+/// listing each. The `local` segments only serve as an estimate, so the ranges always cover every revision.
+#[must_use]
+pub fn divide_tail(local: &[StoredSegment], timeline: &Timeline, from: i64) -> Vec<RangeInclusive<i64>> {
+    let later = local.iter().filter(|one| one.name.timeline == *timeline && one.name.last > from);
+    let ends: BTreeSet<i64> = later.map(|one| one.name.last).collect();
+
+    let mut parts = Vec::new();
+    let mut start = from;
+    for next in ends.into_iter().step_by(SEGMENTS_PER_PAGE).skip(1) {
+        parts.push(start..=next - 1);
+        start = next;
+    }
+    parts.push(start..=i64::MAX);
+    parts
+}
 
 /// The revisions at which a timeline has bases.
 #[derive(Clone, Debug)]
@@ -156,6 +176,19 @@ mod tests {
             if intervals.around_revision(revision).is_some() {
                 prop_assert_eq!(answer(&only(&index, &ranges)), answer(&index));
             }
+        }
+    }
+
+    #[test]
+    fn long_tail_is_divided_into_pages_without_a_gap() {
+        for (count, from, expected) in [
+            (0, 5, vec![5..=i64::MAX]),
+            (900, 0, vec![0..=i64::MAX]),
+            (2000, 0, vec![0..=900, 901..=1800, 1801..=i64::MAX]),
+            (2000, 1000, vec![1000..=1900, 1901..=i64::MAX]),
+        ] {
+            let segments: Vec<_> = (1..=count).map(|revision| (revision, revision)).collect();
+            assert_eq!(divide_tail(&index(&[], &segments).segments, &timeline(), from), expected, "{count} {from}");
         }
     }
 }

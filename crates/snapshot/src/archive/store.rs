@@ -270,6 +270,11 @@ pub(crate) struct SegmentPages {
 }
 
 impl SegmentPages {
+    /// Shortens the next page, for a caller that may only need its first segment.
+    pub(crate) const fn shorten_next_page(&mut self) {
+        self.objects.next_page_size = Some(10);
+    }
+
     /// Returns the next page, which may be empty, or `None` after the last page.
     pub(crate) fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<StoredSegment>>, S3Error>> {
         Box::pin(async move {

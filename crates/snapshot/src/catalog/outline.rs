@@ -157,16 +157,20 @@ impl Catalog {
         let trust = if self.is_enforced { keys.join(" ") } else { "all".to_owned() };
         let trust = self.facts.marks.iter().fold(trust, |trust, mark| format!("{trust} !{}", mark.found_ms));
 
-        // The first page shows what has been pruned since the outline was cached, and what has been added before it.
-        let mut pages = bucket.pages(timeline, 0);
-        let mut page = pages.next().await?;
-        let oldest = page.iter().flatten().next().map_or(0, |segment| segment.name.last);
-
         let file = if effort == OutlineEffort::Quick { path.clone() } else { None };
         let cached: Option<CachedOutline> =
             blocking(move || serde_json::from_slice(&std::fs::read(file?).ok()?).ok()).await?;
-        let cached =
-            cached.filter(|cached| cached.is_current(&trust, now_ms) && (cached.oldest..until).contains(&oldest));
+        let cached = cached.filter(|cached| cached.is_current(&trust, now_ms));
+
+        // The oldest segment shows what has been pruned since the outline was cached, and what has been added before
+        // it.
+        let mut pages = bucket.pages(timeline, 0);
+        if cached.is_some() {
+            pages.shorten_next_page();
+        }
+        let mut page = pages.next().await?;
+        let oldest = page.iter().flatten().next().map_or(0, |segment| segment.name.last);
+        let cached = cached.filter(|cached| (cached.oldest..until).contains(&oldest));
 
         let mut outline = Vec::new();
         if let Some(cached) = &cached {

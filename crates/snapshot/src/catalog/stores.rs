@@ -11,7 +11,7 @@ use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_etcd::cluster::agreement_file;
 use quorate_plan::archive::index::StoredSegment;
-use quorate_plan::archive::intervals::{BaseIntervals, END};
+use quorate_plan::archive::intervals::{BaseIntervals, END, divide_tail};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::doubt::DoubtMark;
@@ -22,7 +22,7 @@ use crate::catalog::records::{self, RecordFile};
 use crate::list;
 use crate::store::s3::listing::{self, BucketSnapshot};
 
-/// The number of timelines that are listed at the same time.
+/// The number of timelines, and of the parts of each, that are listed at the same time.
 const MAX_CONCURRENT_LISTINGS: usize = 8;
 /// Of a timeline without a base, only about this many segments are kept, because they only show where it ends.
 const MAX_BASELESS_SEGMENTS: usize = 10_000;
@@ -129,7 +129,13 @@ pub(super) async fn list_bucket(bucket: &BucketArchive, local: &LocalFiles) -> R
     let tail = |timeline: Timeline| {
         let newest = |index| BaseIntervals::of(index, &timeline).tail().map(|tail| *tail.start());
         let from = newest(&checked.index).or_else(|| newest(&checked.ignored));
-        list_tail(bucket, timeline, from)
+        let parts = from.map(|from| divide_tail(&local.listing.segments, &timeline, from));
+        async move {
+            match parts {
+                Some(parts) => list_tail(bucket, timeline, parts).await,
+                None => list_baseless(bucket, timeline).await,
+            }
+        }
     };
     let tails: Vec<_> = timelines.into_iter().map(tail).collect();
     let mut tails = stream::iter(tails).buffered(MAX_CONCURRENT_LISTINGS);
@@ -153,12 +159,48 @@ struct TimelineTail {
     cold_keys: Vec<String>,
 }
 
-async fn list_tail(bucket: &BucketArchive, timeline: Timeline, base: Option<i64>) -> Result<TimelineTail, AppError> {
-    let mut tail = TimelineTail { timeline, from: base.unwrap_or(0), segments: Vec::new(), cold_keys: Vec::new() };
+/// Lists the segments that end in each of `parts` at the same time, so that a long tail takes only one round trip.
+async fn list_tail(
+    bucket: &BucketArchive,
+    timeline: Timeline,
+    parts: Vec<RangeInclusive<i64>>,
+) -> Result<TimelineTail, AppError> {
+    let from = parts.first().map_or(0, |part| *part.start());
+    let listings: Vec<_> = parts.into_iter().map(|part| list_part(bucket, timeline.clone(), part)).collect();
+    let mut listings = stream::iter(listings).buffered(MAX_CONCURRENT_LISTINGS);
+
+    let mut tail = TimelineTail { timeline, from, segments: Vec::new(), cold_keys: Vec::new() };
+    while let Some(part) = listings.try_next().await? {
+        tail.segments.extend(part.segments);
+        tail.cold_keys.extend(part.cold_keys);
+        check_segment_count(tail.segments.len())?;
+    }
+    Ok(tail)
+}
+
+/// Lists the segments whose last revision is in `part`.
+async fn list_part(
+    bucket: &BucketArchive,
+    timeline: Timeline,
+    part: RangeInclusive<i64>,
+) -> Result<TimelineTail, AppError> {
+    let mut segments = Vec::new();
+    let mut pages = bucket.pages(&timeline, *part.start());
+    let mut is_past = false;
+    while !is_past && let Some(page) = pages.next().await? {
+        is_past = page.last().is_some_and(|segment| segment.name.last > *part.end());
+        segments.extend(page.into_iter().filter(|segment| segment.name.last <= *part.end()));
+        check_segment_count(segments.len())?;
+    }
+    Ok(TimelineTail { timeline, from: *part.start(), segments, cold_keys: pages.cold })
+}
+
+/// Lists the end of a timeline that has no base.
+async fn list_baseless(bucket: &BucketArchive, timeline: Timeline) -> Result<TimelineTail, AppError> {
+    let mut tail = TimelineTail { timeline, from: 0, segments: Vec::new(), cold_keys: Vec::new() };
     let mut pages = bucket.pages(&tail.timeline, tail.from);
     while let Some(page) = pages.next().await? {
-        if base.is_none()
-            && tail.segments.len() > MAX_BASELESS_SEGMENTS
+        if tail.segments.len() > MAX_BASELESS_SEGMENTS
             && let Some(last) = tail.segments.last()
         {
             tail.from = last.name.last;

@@ -74,6 +74,8 @@ pub struct ObjectPages {
     within: bool,
     /// Only the keys that sort after this key are listed.
     after: Option<String>,
+    /// The number of objects that the next request asks for, if it needs less than a full page.
+    pub(crate) next_page_size: Option<i32>,
     token: Option<String>,
     is_done: bool,
     guard: PaginationGuard,
@@ -93,7 +95,7 @@ impl ObjectPages {
         let prefix = self.prefix.as_str();
         let request = bucket.client.list_objects_v2().bucket(&bucket.target.bucket).prefix(prefix);
         let start_after = if self.token.is_some() { None } else { self.after.clone() };
-        let request = request.set_start_after(start_after);
+        let request = request.set_start_after(start_after).set_max_keys(self.next_page_size.take());
         let request = request.set_delimiter(self.within.then(|| "/".to_owned()));
         let page = Box::pin(request.set_continuation_token(self.token.clone()).send()).await;
         let page = page.map_err(|error| bucket.request_error("list", prefix, &error))?;
@@ -147,7 +149,7 @@ impl Bucket {
         let bucket = self.clone();
         let prefix = prefix.to_owned();
         let guard = PaginationGuard::default();
-        ObjectPages { bucket, prefix, within, after: None, token: None, is_done: false, guard }
+        ObjectPages { bucket, prefix, within, after: None, next_page_size: None, token: None, is_done: false, guard }
     }
 
     /// Returns all objects whose keys start with `prefix`. If `within` is true, objects in subfolders are omitted.
