@@ -24,8 +24,9 @@ impl World {
     /// Runs a command on `node`. If that server lacks the changes, it must name another server that has them.
     fn repair(&mut self, node: usize, args: &[&str]) {
         let mut ran = self.cluster[node].quorate(args);
-        if ran.error_code() == Some(ErrorCode::ArchiveGap) {
-            self.refusals.push(ErrorCode::ArchiveGap.name().to_owned());
+        // A new server deletes the segments before its first base, which the command may already have listed.
+        if let Some(code @ (ErrorCode::ArchiveGap | ErrorCode::ReadFailed)) = ran.error_code() {
+            self.refusals.push(code.name().to_owned());
             let advice = ran.err.split_once("next:").unwrap().1;
             let is_named = |other: &&Node| other.name != self.cluster[node].name && advice.contains(&other.name);
             ran = self.cluster.nodes().iter().find(is_named).unwrap_or_else(|| panic!("{ran:#?}")).quorate(args);

@@ -136,10 +136,14 @@ impl World {
     fn attend_to(&mut self, node: usize) -> bool {
         self.ensure_started(node);
         let Some(problems) = problems(&self.cluster[node]) else { return false };
+        let is_crashing = problems.iter().any(|problem| problem.code == ErrorCode::EtcdRestarting)
+            && !self.cluster[node].is_serving();
         for problem in &problems {
             let condition = match problem.code {
                 ErrorCode::WritesNotInCluster => ActionCondition::LossAccepted,
-                ErrorCode::ClusterConflict if self.cluster[node].sees_voters(1) => ActionCondition::KeepOtherSide,
+                ErrorCode::ClusterConflict if is_crashing || self.cluster[node].sees_voters(1) => {
+                    ActionCondition::KeepOtherSide
+                }
                 _ => continue,
             };
             self.reporters.extend((problem.code == ErrorCode::WritesNotInCluster).then_some(node));
@@ -208,7 +212,14 @@ impl World {
             || {
                 let mut world = world.borrow_mut();
                 world.start_all(nodes);
-                nodes.iter().all(|node| world.cluster[*node].is_serving()).then_some(())?;
+                // A server whose reset has left it with damaged data only serves again after the operator's undo.
+                if let Some(down) = nodes.iter().copied().find(|node| !world.cluster[*node].is_serving()) {
+                    let is_conflict = |problem: &HealthProblem| problem.code == ErrorCode::ClusterConflict;
+                    if problems(&world.cluster[down])?.iter().any(is_conflict) {
+                        world.attend_to(down);
+                    }
+                    return None;
+                }
                 let healthy = nodes.iter().filter(|node| world.attend_to(**node)).count();
                 (healthy == nodes.len()).then_some(())
             },

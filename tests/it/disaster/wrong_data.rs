@@ -12,12 +12,17 @@ use super::world::{DamagedMember, DamagedSnapshot, World};
 use crate::kit::events::lines_of;
 use crate::kit::s3::Store;
 use crate::kit::{Node, divergence, eventually};
-use crate::recovery::new_machine::{bare_machine, restore_from};
+use crate::recovery::new_machine::{bare_machine, restore_from_url};
 
 /// The reasons for which a new machine may refuse a bucket whose newest backups are doubtful. The last two occur if the
 /// operator tries the wrong one of several saved tokens.
-const EXPECTED_REFUSALS: [ErrorCode; 4] =
-    [ErrorCode::NewestStateMissing, ErrorCode::NoGoodSnapshot, ErrorCode::WrongToken, ErrorCode::SnapshotKeyMissing];
+const EXPECTED_REFUSALS: [ErrorCode; 5] = [
+    ErrorCode::NewestStateMissing,
+    ErrorCode::SnapshotEmpty,
+    ErrorCode::NoGoodSnapshot,
+    ErrorCode::WrongToken,
+    ErrorCode::SnapshotKeyMissing,
+];
 
 fn member_id(node: &Node) -> u64 {
     u64::from_str_radix(&node.member_id(), 16).unwrap()
@@ -249,7 +254,9 @@ impl World {
     fn check_doubtful_bucket(&self, bucket: &Store, in_damaged_snapshot: Option<WriteId>) {
         let mut node = bare_machine();
         let restored = self.tokens.iter().rev().find_map(|token| {
-            let ran = restore_from(bucket, &node, token, &["--copy"]);
+            // Without the slash, a folder without good backups is tried as an object, which the test's S3 server fails
+            // on.
+            let ran = restore_from_url(bucket, &node, "s3://backups/prod/", token, &["--copy"]);
             let is_expected = ran.error_code().is_some_and(|code| EXPECTED_REFUSALS.contains(&code));
             assert!(ran.code == Some(0) || is_expected, "{ran:#?}");
             (ran.code == Some(0)).then_some(ran)
