@@ -134,7 +134,7 @@ bench: $(if $(filter target/release/quorate,$(MEASURED)),build) pinned-etcd etcd
 	[ -z "$$failed" ] || { echo "bench: FAILED:$$failed" >&2; exit 1; }
 
 # The parts of `make soak`, which can also be run one at a time.
-SOAK_PARTS := $(addprefix soak-,models faults incidents quota recovery robustness upgrades clients adopt sql databases versions pods compose release repeat)
+SOAK_PARTS := $(addprefix soak-,models faults incidents quota recovery old-cluster robustness upgrades clients adopt sql databases versions pods compose release repeat)
 .PHONY: $(SOAK_PARTS)
 SOAK_TOOLS := setup-test matrix embedded debian-tools conda
 # Runs tests with a new seed, which make prints as part of the command.
@@ -164,6 +164,9 @@ soak-quota: $(SOAK_TOOLS) ## Fill small quotas with history, keys and leases, on
 soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of undelete and revert, of diverged databases and of Kubernetes restores
 	QUORATE_TEST_OPERATIONS=140 $(SEEDED_TEST) --test it recovery::model::
 	$(SEEDED_TEST) --test it --ignored --skip ::v3_ archive:: kit::database:: datastore::branches:: restore::kubernetes::
+
+soak-old-cluster: $(SOAK_TOOLS) ## Keep three servers with a week of backups under load for SOAK seconds, and operate on them
+	QUORATE_TEST_SOAK_SECONDS=$(SOAK) $(SEEDED_TEST) --test it --ignored --show-output old_cluster::
 
 soak-robustness: $(SOAK_TOOLS) checker ## Run etcd's robustness checker on every datastore
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 2 robustness::

@@ -121,11 +121,11 @@ pub fn plain_etcdctl(node: &Node, args: &[&str]) -> Ran {
     access.inside(|| Ran::of(&command.output().unwrap()))
 }
 
-/// Sends SIGTERM to etcd and waits for it to exit.
-pub fn end(etcd: &mut Child) {
-    let pid = nix::unistd::Pid::from_raw(etcd.id().cast_signed());
+/// Sends SIGTERM to a process and waits for it to exit.
+pub fn end(process: &mut Child) {
+    let pid = nix::unistd::Pid::from_raw(process.id().cast_signed());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).unwrap();
-    etcd.wait().unwrap();
+    process.wait().unwrap();
 }
 
 /// Fills the database with values that add up to about `bytes`.

@@ -4,16 +4,26 @@
 //! segments, `idle` counts what an idle server writes and uploads, `loss` measures how far the bucket falls behind,
 //! `undelete` brings back a million keys, and `repair` undoes one mistake in a small and in a large database.
 //!
+//! The rest are about old and busy clusters. `prefix` reverts two of millions of keys, `week` compares a week of
+//! segments with an hour, `pause` restores a snapshot that is mostly history, `names` replays keys whose names never
+//! repeat, and `plain` compares the throughput with the archive in S3 with that of a plain etcd.
+//!
 //! Run it with `make bench`. `QUORATE_BENCH_MB` sets the size of the database, and `QUORATE_BENCH_CHANGES` the number
 //! of changes. It prints medians and ratios, and sets no pass or fail limits.
 
 #![allow(clippy::cast_precision_loss, reason = "counts are far below 2^53")]
 
 mod loss;
+mod names;
+mod pause;
+mod plain;
+mod prefix;
 mod repair;
 mod undelete;
+mod week;
 
 use std::fs;
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -21,7 +31,8 @@ use etcd_client::{Txn, TxnOp};
 use nix::sys::signal::Signal;
 
 use crate::kit::past::{GeneratedPast, record_present};
-use crate::kit::s3::Store;
+use crate::kit::s3::{ACCESS_KEY, SECRET_KEY, Store};
+use crate::kit::seaweedfs::SeaweedFs;
 use crate::kit::{self, Etcd, Node, Ran, eventually, number};
 use crate::measure::{self, fill_with, is_wanted, mib, processor_time, row, spread, status_field_of, value};
 
@@ -30,32 +41,31 @@ const VALUE_BYTES: usize = 2000;
 const BASELINE_CHANGES: usize = 20_000;
 const QUIET: &str = "etcd-disable-snapshots: true\netcd-auto-defrag: false\netcd-archive-max-size: 16GiB\n";
 
+type Measurement = fn(&Etcd);
+
+const MEASUREMENTS: &[(&str, Measurement)] = &[
+    ("writes", writes),
+    ("replay", replay),
+    ("catch-up", catch_up),
+    ("year", year),
+    ("idle", idle),
+    ("loss", loss::run),
+    ("repair", repair::run),
+    ("undelete", undelete::run),
+    ("prefix", prefix::run),
+    ("week", week::run),
+    ("pause", pause::run),
+    ("names", names::run),
+    ("plain", plain::run),
+];
+
 pub fn run() {
     let etcd = measure::default_etcd();
     println!("\nthe archive of changes, etcd {}, medians (min to max)\n", etcd.version());
-    if is_wanted("writes") {
-        writes(&etcd);
-    }
-    if is_wanted("replay") {
-        replay(&etcd);
-    }
-    if is_wanted("catch-up") {
-        catch_up(&etcd);
-    }
-    if is_wanted("year") {
-        year(&etcd);
-    }
-    if is_wanted("idle") {
-        idle(&etcd);
-    }
-    if is_wanted("loss") {
-        loss::run(&etcd);
-    }
-    if is_wanted("repair") {
-        repair::run(&etcd);
-    }
-    if is_wanted("undelete") {
-        undelete::run(&etcd);
+    for (name, measure) in MEASUREMENTS {
+        if is_wanted(name) {
+            measure(&etcd);
+        }
     }
 }
 
@@ -68,6 +78,29 @@ fn switch_archive(node: &Node, is_on: bool) {
         let archive = node.status_json()["archive"].clone();
         (if is_on { archive["local"]["revision"].as_i64() >= revision } else { archive.is_null() }).then_some(())
     });
+}
+
+/// Runs a command that must succeed, and returns how long it took.
+fn timed(node: &Node, args: &[&str]) -> Duration {
+    nix::unistd::sync();
+    let begun = Instant::now();
+    node.quorate(args).succeeds();
+    begun.elapsed()
+}
+
+fn revision(node: &Node) -> String {
+    let read = || node.access().ask(async |client| Some(client.get("x", None).await.ok()?.header()?.revision()));
+    eventually("the revision", read).to_string()
+}
+
+/// Returns the median of `one` divided by the median of `other`.
+fn ratio(one: &[Duration], other: &[Duration]) -> f64 {
+    spread(one).1 / spread(other).1
+}
+
+/// Returns the settings for uploads to the S3 server at `address`.
+fn bucket_config(address: SocketAddr) -> String {
+    format!("{}etcd-s3-access-key: {ACCESS_KEY}\netcd-s3-secret-key: '{SECRET_KEY}'\n", SeaweedFs::config_at(address))
 }
 
 /// Sends `count` transactions of one put each, which overwrite `keys` keys. Returns their latencies in ascending order.

@@ -1,10 +1,11 @@
 //! Measures whether the repair of one key costs as much as the mistake, and not as much as the database. It also
 //! compares a restore to a revision with the restore of the snapshot just before it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::kit::{Etcd, Node, eventually, number};
-use crate::measure::{fill_with, plain_etcdctl, row, spread};
+use super::{ratio, revision, timed};
+use crate::kit::{Etcd, Node, number};
+use crate::measure::{fill_with, plain_etcdctl, row};
 
 const VALUE_BYTES: usize = 8000;
 const RUNS: usize = 3;
@@ -18,18 +19,6 @@ struct Times {
     compacted: [Vec<Duration>; 2],
     restore: Vec<Duration>,
     restore_to: Vec<Duration>,
-}
-
-fn timed(node: &Node, args: &[&str]) -> Duration {
-    nix::unistd::sync();
-    let begun = Instant::now();
-    node.quorate(args).succeeds();
-    begun.elapsed()
-}
-
-fn revision(node: &Node) -> String {
-    let read = || node.access().ask(async |client| Some(client.get("x", None).await.ok()?.header()?.revision()));
-    eventually("the revision", read).to_string()
 }
 
 /// Deletes one key and overwrites another, and returns the time that it takes to repair each.
@@ -86,7 +75,6 @@ fn measure(etcd: &Etcd, megabytes: usize) -> Times {
 pub fn run(etcd: &Etcd) {
     let megabytes = usize::try_from(number("QUORATE_BENCH_MB", 800)).unwrap();
     let (small, large) = (measure(etcd, megabytes / 100), measure(etcd, megabytes));
-    let ratio = |one: &[Duration], other: &[Duration]| spread(one).1 / spread(other).1;
     println!("one key in {megabytes} MB");
     row("  backup", &large.backup, None, None);
     row("  verify the snapshot", &large.verify, None, None);

@@ -16,6 +16,7 @@ mod external;
 mod fault_points;
 mod install;
 mod launch;
+mod old_cluster;
 mod pages;
 mod quota;
 mod recovery;

@@ -27,6 +27,7 @@ use super::{Node, copy_dir, delete_dir, files_under};
 
 const CLIENTS: usize = 16;
 const NODES: usize = 100;
+const SEGMENTS_PER_SNAPSHOT: usize = 12 * 360;
 /// An event is deleted this many revisions after it was written.
 const EVENT_LIFETIME: usize = 360;
 
@@ -53,6 +54,29 @@ pub fn write_busily(node: &Node, numbers: std::ops::Range<usize>) {
         tasks.join_all().await;
     };
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(write);
+}
+
+/// Runs a new server, and leaves it stopped with the backups of `period`: a segment every ten seconds, and a snapshot
+/// every twelve hours. The last snapshot is up to six hours old, as it is on average.
+pub fn record_past(node: &mut Node, token: &str, period: Duration) {
+    let revisions = usize::try_from(period.as_secs() / 10).unwrap();
+    node.start_settled();
+    node.wait_event("archive-base-saved", &[]);
+
+    let mut written = 0;
+    for end in (SEGMENTS_PER_SNAPSHOT / 2..revisions).step_by(SEGMENTS_PER_SNAPSHOT) {
+        write_busily(node, written..end);
+        node.quorate(&["etcd-snapshot", "save"]).succeeds();
+        written = end;
+    }
+    write_busily(node, written..revisions);
+
+    // etcd only keeps the last hour of its history.
+    node.quorate(&["etcd-snapshot", "changes", "--windows"]).succeeds();
+    let compacted = (node.status_revision() - 360).max(1);
+    node.etcdctl(&["compaction", "--physical", &compacted.to_string()]);
+    node.stop();
+    age_backups(node, token, period);
 }
 
 /// The clock on which the revisions of an archive were written.

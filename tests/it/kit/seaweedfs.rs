@@ -2,32 +2,43 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 use super::s3::{ACCESS_KEY, BUCKET, SECRET_KEY};
-use super::{MemberProcess, Ports, eventually, skip_without_conda, target};
+use super::{MemberProcess, Ports, Ran, eventually, skip_without_conda, target};
 
 pub struct SeaweedFs {
     pub address: SocketAddr,
-    _process: MemberProcess,
-    _ports: [Ports; 2],
-    _dir: TempDir,
+    process: MemberProcess,
+    /// The ports for HTTP, and those for gRPC.
+    ports: [Ports; 2],
+    dir: TempDir,
+}
+
+fn executable() -> PathBuf {
+    target().join("tools/seaweedfs/bin/weed")
+}
+
+fn write_identity(dir: &Path, access_key: &str, secret_key: &str) {
+    let credentials = serde_json::json!([{ "accessKey": access_key, "secretKey": secret_key }]);
+    let user = serde_json::json!({ "name": "test", "credentials": credentials, "actions": ["Admin"] });
+    fs::write(dir.join("s3.json"), serde_json::json!({ "identities": [user] }).to_string()).unwrap();
 }
 
 impl SeaweedFs {
     /// Starts a server with the bucket [`BUCKET`], or skips the test.
     pub fn start() -> Option<Self> {
-        let weed = target().join("tools/seaweedfs/bin/weed");
+        let weed = executable();
         if !weed.exists() {
             skip_without_conda("SeaweedFS is not in target/tools (make conda installs it with micromamba)");
             return None;
         }
         let (http, grpc, dir) = (Ports::claim(), Ports::claim(), tempfile::tempdir().unwrap());
-        let credentials = serde_json::json!([{ "accessKey": ACCESS_KEY, "secretKey": SECRET_KEY }]);
-        let user = serde_json::json!({ "name": "test", "credentials": credentials, "actions": ["Admin"] });
-        fs::write(dir.path().join("s3.json"), serde_json::json!({ "identities": [user] }).to_string()).unwrap();
+        write_identity(dir.path(), ACCESS_KEY, SECRET_KEY);
         let mut command = Command::new(&weed);
         command.args(["server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.config=s3.json", "-dir=."]);
         command.args(["-master.volumeSizeLimitMB=2048", "-volume.max=30", "-volume.minFreeSpace=0"]);
@@ -43,6 +54,26 @@ impl SeaweedFs {
             made.unwrap().status.success().then_some(())
         });
         let address = (Ipv4Addr::LOCALHOST, http.base + 3).into();
-        Some(Self { address, _process: process, _ports: [http, grpc], _dir: dir })
+        Some(Self { address, process, ports: [http, grpc], dir })
+    }
+
+    /// Returns the settings, without credentials, for the folder `prod` of a server at `address`.
+    pub fn config_at(address: SocketAddr) -> String {
+        format!("etcd-s3: true\netcd-s3-endpoint: http://{address}\netcd-s3-bucket: {BUCKET}\netcd-s3-folder: prod\n")
+    }
+
+    /// Revokes the keys, and accepts these keys instead.
+    pub fn replace_keys(&self, access_key: &str, secret_key: &str) {
+        write_identity(self.dir.path(), access_key, secret_key);
+        self.process.signal(Signal::SIGHUP);
+    }
+
+    /// Copies the contents of `dir` into the folder `prod`.
+    pub fn upload(&self, dir: &Path) {
+        let [http, grpc] = self.ports.each_ref().map(|ports| ports.base + 2);
+        let mut command = Command::new(executable());
+        command.args(["filer.copy", "-c=16"]).args(fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()));
+        command.arg(format!("http://127.0.0.1:{http}.{grpc}/buckets/{BUCKET}/prod/"));
+        Ran::of(&command.env_clear().stdout(Stdio::null()).output().unwrap()).succeeds();
     }
 }
