@@ -30,3 +30,15 @@ pub fn return_large_buffers() {
         let _ = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, THRESHOLD) };
     }
 }
+
+/// Returns the allocator's free pages to the operating system.
+///
+/// glibc only does that by itself at the end of a heap, so it would keep the memory of a listing with many small names.
+pub fn return_free_memory() {
+    #[cfg(target_env = "gnu")]
+    {
+        // SAFETY: `malloc_trim` takes the allocator's locks, and only releases pages that are not in use.
+        #[allow(unsafe_code, reason = "no dependency wraps this call, which takes a number")]
+        let _ = unsafe { libc::malloc_trim(0) };
+    }
+}

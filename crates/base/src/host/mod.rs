@@ -25,7 +25,7 @@ pub use container::{
     ContainerRuntime, container_runtime, exposing_bits, how_to_restrict, is_writable_dir, set_temp_dir_fallback,
     temp_dir,
 };
-pub use current_process::{lower_priority, return_large_buffers, stderr_is_journal};
+pub use current_process::{lower_priority, return_free_memory, return_large_buffers, stderr_is_journal};
 pub use disk::free_bytes;
 pub use facts::{
     HostFacts, RKE1_SNAPSHOT_DIR, can_listen_on, interface_of_temporary_address, machine_id, source_address, uptime,

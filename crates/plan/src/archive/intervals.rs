@@ -12,20 +12,24 @@ pub const END: i64 = i64::MAX / 2;
 /// A page of a listing has 1,000 objects. This leaves room for a bucket whose segments are a little shorter.
 const SEGMENTS_PER_PAGE: usize = 900;
 
-/// Divides the revisions of `timeline` from `from` onwards into ranges that probably fit one page of the bucket's
-/// listing each. The `local` segments only serve as an estimate, so the ranges always cover every revision.
+/// Divides `revisions` into ranges that probably fit one page of the bucket's listing each. The `known` segments only
+/// serve as an estimate, so the ranges always cover every revision.
 #[must_use]
-pub fn divide_tail(local: &[StoredSegment], timeline: &Timeline, from: i64) -> Vec<RangeInclusive<i64>> {
-    let later = local.iter().filter(|one| one.name.timeline == *timeline && one.name.last > from);
-    let ends: BTreeSet<i64> = later.map(|one| one.name.last).collect();
+pub fn divide_into_pages(
+    known: &[StoredSegment],
+    timeline: &Timeline,
+    revisions: &RangeInclusive<i64>,
+) -> Vec<RangeInclusive<i64>> {
+    let ends = known.iter().filter(|one| one.name.timeline == *timeline).map(|one| one.name.last);
+    let ends: BTreeSet<i64> = ends.filter(|last| revisions.contains(last)).collect();
 
     let mut parts = Vec::new();
-    let mut start = from;
+    let mut start = *revisions.start();
     for next in ends.into_iter().step_by(SEGMENTS_PER_PAGE).skip(1) {
         parts.push(start..=next - 1);
         start = next;
     }
-    parts.push(start..=i64::MAX);
+    parts.push(start..=*revisions.end());
     parts
 }
 
@@ -180,15 +184,17 @@ mod tests {
     }
 
     #[test]
-    fn long_tail_is_divided_into_pages_without_a_gap() {
-        for (count, from, expected) in [
-            (0, 5, vec![5..=i64::MAX]),
-            (900, 0, vec![0..=i64::MAX]),
-            (2000, 0, vec![0..=900, 901..=1800, 1801..=i64::MAX]),
-            (2000, 1000, vec![1000..=1900, 1901..=i64::MAX]),
+    fn long_range_is_divided_into_pages_without_a_gap() {
+        for (count, revisions, expected) in [
+            (0, 5..=END, vec![5..=END]),
+            (900, 0..=END, vec![0..=END]),
+            (2000, 0..=END, vec![0..=900, 901..=1800, 1801..=END]),
+            (2000, 1000..=END, vec![1000..=1899, 1900..=END]),
+            (2000, 0..=901, vec![0..=900, 901..=901]),
         ] {
             let segments: Vec<_> = (1..=count).map(|revision| (revision, revision)).collect();
-            assert_eq!(divide_tail(&index(&[], &segments).segments, &timeline(), from), expected, "{count} {from}");
+            let parts = divide_into_pages(&index(&[], &segments).segments, &timeline(), &revisions);
+            assert_eq!(parts, expected, "{count} {revisions:?}");
         }
     }
 }

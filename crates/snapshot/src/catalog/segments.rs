@@ -7,7 +7,7 @@ use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
 use quorate_plan::archive::index::{ArchiveIndex, StoredSegment};
-use quorate_plan::archive::intervals::{BaseIntervals, unlisted};
+use quorate_plan::archive::intervals::{BaseIntervals, divide_into_pages, unlisted};
 use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::outline::add_to_outline;
 use quorate_plan::archive::resolve::ArchivePoint;
@@ -15,7 +15,7 @@ use quorate_plan::archive::users::AuthVersion;
 use quorate_plan::history::graph::History;
 
 use crate::archive::store::check_segment_count;
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, stores};
 
 /// A timeline with more segments than this is not searched for a user's key, because quorate itself rarely writes.
 const MAX_KEYLESS_SEGMENTS: usize = 64;
@@ -88,13 +88,10 @@ impl Catalog {
             // Neighbouring ranges share the segments that straddle their border.
             let is_listed = |segment: &StoredSegment| listed.iter().any(|other| overlaps(&segment.name, other));
 
-            let mut pages = bucket.pages(timeline, *range.start());
-            let mut is_past = false;
-            while !is_past && let Some(mut page) = pages.next().await? {
-                is_past = page.last().is_some_and(|segment| segment.name.first > *range.end());
-                page.retain(|segment| segment.name.first <= *range.end() && !is_listed(segment));
-                self.add_segments(page)?;
-            }
+            let parts = divide_into_pages(&self.facts.index.segments, timeline, &range);
+            let mut found = Box::pin(stores::list_parts(&bucket, timeline, parts)).await?.segments;
+            found.retain(|segment| !is_listed(segment));
+            self.add_segments(found)?;
 
             self.listed.entry(timeline.clone()).or_default().push(range);
         }

@@ -11,7 +11,7 @@ use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_etcd::cluster::agreement_file;
 use quorate_plan::archive::index::StoredSegment;
-use quorate_plan::archive::intervals::{BaseIntervals, END, divide_tail};
+use quorate_plan::archive::intervals::{BaseIntervals, END, divide_into_pages};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::doubt::DoubtMark;
@@ -129,7 +129,7 @@ pub(super) async fn list_bucket(bucket: &BucketArchive, local: &LocalFiles) -> R
     let tail = |timeline: Timeline| {
         let newest = |index| BaseIntervals::of(index, &timeline).tail().map(|tail| *tail.start());
         let from = newest(&checked.index).or_else(|| newest(&checked.ignored));
-        let parts = from.map(|from| divide_tail(&local.listing.segments, &timeline, from));
+        let parts = from.map(|from| divide_into_pages(&local.listing.segments, &timeline, &(from..=i64::MAX)));
         async move {
             match parts {
                 Some(parts) => list_tail(bucket, timeline, parts).await,
@@ -159,40 +159,63 @@ struct TimelineTail {
     cold_keys: Vec<String>,
 }
 
-/// Lists the segments that end in each of `parts` at the same time, so that a long tail takes only one round trip.
 async fn list_tail(
     bucket: &BucketArchive,
     timeline: Timeline,
     parts: Vec<RangeInclusive<i64>>,
 ) -> Result<TimelineTail, AppError> {
     let from = parts.first().map_or(0, |part| *part.start());
-    let listings: Vec<_> = parts.into_iter().map(|part| list_part(bucket, timeline.clone(), part)).collect();
-    let mut listings = stream::iter(listings).buffered(MAX_CONCURRENT_LISTINGS);
-
-    let mut tail = TimelineTail { timeline, from, segments: Vec::new(), cold_keys: Vec::new() };
-    while let Some(part) = listings.try_next().await? {
-        tail.segments.extend(part.segments);
-        tail.cold_keys.extend(part.cold_keys);
-        check_segment_count(tail.segments.len())?;
-    }
-    Ok(tail)
+    let ListedSegments { segments, cold_keys } = list_parts(bucket, &timeline, parts).await?;
+    Ok(TimelineTail { timeline, from, segments, cold_keys })
 }
 
-/// Lists the segments whose last revision is in `part`.
+/// The bucket's segments in a range of revisions, in the order of their last revisions.
+#[derive(Default)]
+pub(super) struct ListedSegments {
+    pub segments: Vec<StoredSegment>,
+    cold_keys: Vec<String>,
+}
+
+/// Lists the segments that have any revision in `parts`, which are consecutive. The parts are listed at the same time,
+/// so that a long range takes only one round trip.
+pub(super) async fn list_parts(
+    bucket: &BucketArchive,
+    timeline: &Timeline,
+    parts: Vec<RangeInclusive<i64>>,
+) -> Result<ListedSegments, AppError> {
+    let end = parts.last().map_or(0, |part| *part.end());
+    let listings: Vec<_> = parts.into_iter().map(|part| list_part(bucket, timeline, part, end)).collect();
+    let mut listings = stream::iter(listings).buffered(MAX_CONCURRENT_LISTINGS);
+
+    let mut all = ListedSegments::default();
+    while let Some(part) = listings.try_next().await? {
+        all.segments.extend(part.segments);
+        all.cold_keys.extend(part.cold_keys);
+        check_segment_count(all.segments.len())?;
+    }
+    Ok(all)
+}
+
+/// Lists the segments that end in `part`. The part that reaches `end` also gets the segments that continue after it.
 async fn list_part(
     bucket: &BucketArchive,
-    timeline: Timeline,
+    timeline: &Timeline,
     part: RangeInclusive<i64>,
-) -> Result<TimelineTail, AppError> {
+    end: i64,
+) -> Result<ListedSegments, AppError> {
+    let is_wanted = |segment: &StoredSegment| {
+        if *part.end() == end { segment.name.first <= end } else { segment.name.last <= *part.end() }
+    };
+
     let mut segments = Vec::new();
-    let mut pages = bucket.pages(&timeline, *part.start());
+    let mut pages = bucket.pages(timeline, *part.start());
     let mut is_past = false;
     while !is_past && let Some(page) = pages.next().await? {
-        is_past = page.last().is_some_and(|segment| segment.name.last > *part.end());
-        segments.extend(page.into_iter().filter(|segment| segment.name.last <= *part.end()));
+        is_past = page.last().is_some_and(|segment| !is_wanted(segment));
+        segments.extend(page.into_iter().filter(is_wanted));
         check_segment_count(segments.len())?;
     }
-    Ok(TimelineTail { timeline, from: *part.start(), segments, cold_keys: pages.cold })
+    Ok(ListedSegments { segments, cold_keys: pages.cold })
 }
 
 /// Lists the end of a timeline that has no base.

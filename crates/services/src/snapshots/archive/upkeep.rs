@@ -40,6 +40,8 @@ const PENDING_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_BASE_INTERVAL: Duration = Duration::from_secs(600);
 /// How often the files outside the index are checked for expiry. While the archive is off, that applies to all files.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often the memory is released that the listings of a long archive have needed.
+const TRIM_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of segments that one scan looks for on disk. With the defaults, each is checked within about two hours.
 const NEWEST_SCANNED_SEGMENTS: usize = 100;
 const OLDER_SCANNED_SEGMENTS: usize = 1000;
@@ -85,6 +87,7 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
     let mut settings = service.watch_settings();
     let mut expired: Option<Instant> = None;
     let mut expiry_failure: Option<ErrorReport> = None;
+    let mut trimmed = Instant::now();
 
     loop {
         let config = service.settings();
@@ -126,6 +129,11 @@ pub(super) async fn run(service: &Arc<SnapshotService>) {
                 || upkeep.prune_failure.is_some()
         };
         service.archive.note(|state| state.local.prune_failure = failure);
+
+        if trimmed.elapsed() >= TRIM_INTERVAL {
+            trimmed = Instant::now();
+            host::return_free_memory();
+        }
 
         tokio::select! {
             biased;
