@@ -144,8 +144,9 @@ fn old_cluster_stays_healthy_under_a_steady_load() {
     replace_server(&mut cluster, 2);
     stay_healthy(&cluster, "replacing a server", period);
 
-    store.replace_keys(NEW_KEYS[0], NEW_KEYS[1]);
+    let store = store.with_keys(NEW_KEYS[0], NEW_KEYS[1]);
     write_credentials(&credentials, NEW_KEYS);
+    wait_uploaded(&cluster[0]);
     stay_healthy(&cluster, "rotating the keys", period);
 
     revert_prefix(&cluster[2]);

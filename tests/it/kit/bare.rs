@@ -48,7 +48,7 @@ impl MemberProcess {
         Self(command.spawn().unwrap())
     }
 
-    pub fn signal(&self, signal: Signal) {
+    fn signal(&self, signal: Signal) {
         kill(Pid::from_raw(self.0.id().cast_signed()), signal).unwrap();
     }
 

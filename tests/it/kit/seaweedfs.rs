@@ -5,7 +5,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 use super::s3::{ACCESS_KEY, BUCKET, SECRET_KEY};
@@ -29,6 +28,27 @@ fn write_identity(dir: &Path, access_key: &str, secret_key: &str) {
     fs::write(dir.join("s3.json"), serde_json::json!({ "identities": [user] }).to_string()).unwrap();
 }
 
+/// Starts the server, and waits until it has the bucket.
+fn spawn(dir: &Path, [http, grpc]: &[Ports; 2]) -> MemberProcess {
+    let mut command = Command::new(executable());
+    command.args(["server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.config=s3.json", "-dir=."]);
+    command.args(["-master.volumeSizeLimitMB=2048", "-volume.max=30", "-volume.minFreeSpace=0"]);
+    for (offset, part) in (0..).zip(["master", "volume", "filer", "s3"]) {
+        command.arg(format!("-{part}.port={}", http.base + offset));
+        command.arg(format!("-{part}.port.grpc={}", grpc.base + offset));
+    }
+    command.arg("-s3.port.iceberg=0").current_dir(dir).env_clear();
+    let process = MemberProcess::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()));
+
+    let url = format!("http://127.0.0.1:{}/buckets/{BUCKET}/", http.base + 2);
+    let request = |method: &str| {
+        let sent = Command::new("curl").args(["-fsS", "--noproxy", "*", "-m", "10", "-X", method, &url]).output();
+        sent.unwrap().status.success()
+    };
+    eventually("the bucket", || (request("POST") || request("GET")).then_some(()));
+    process
+}
+
 impl SeaweedFs {
     /// Starts a server with the bucket [`BUCKET`], or skips the test.
     pub fn start() -> Option<Self> {
@@ -39,22 +59,10 @@ impl SeaweedFs {
         }
         let (http, grpc, dir) = (Ports::claim(), Ports::claim(), tempfile::tempdir().unwrap());
         write_identity(dir.path(), ACCESS_KEY, SECRET_KEY);
-        let mut command = Command::new(&weed);
-        command.args(["server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.config=s3.json", "-dir=."]);
-        command.args(["-master.volumeSizeLimitMB=2048", "-volume.max=30", "-volume.minFreeSpace=0"]);
-        for (offset, part) in (0..).zip(["master", "volume", "filer", "s3"]) {
-            command.arg(format!("-{part}.port={}", http.base + offset));
-            command.arg(format!("-{part}.port.grpc={}", grpc.base + offset));
-        }
-        command.arg("-s3.port.iceberg=0").current_dir(dir.path()).env_clear();
-        let process = MemberProcess::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()));
-        eventually("the bucket", || {
-            let url = format!("http://127.0.0.1:{}/buckets/{BUCKET}/", http.base + 2);
-            let made = Command::new("curl").args(["-fsS", "--noproxy", "*", "-m", "10", "-X", "POST", &url]).output();
-            made.unwrap().status.success().then_some(())
-        });
-        let address = (Ipv4Addr::LOCALHOST, http.base + 3).into();
-        Some(Self { address, process, ports: [http, grpc], dir })
+        let ports = [http, grpc];
+        let process = spawn(dir.path(), &ports);
+        let address = (Ipv4Addr::LOCALHOST, ports[0].base + 3).into();
+        Some(Self { address, process, ports, dir })
     }
 
     /// Returns the settings, without credentials, for the folder `prod` of a server at `address`.
@@ -62,10 +70,13 @@ impl SeaweedFs {
         format!("etcd-s3: true\netcd-s3-endpoint: http://{address}\netcd-s3-bucket: {BUCKET}\netcd-s3-folder: prod\n")
     }
 
-    /// Revokes the keys, and accepts these keys instead.
-    pub fn replace_keys(&self, access_key: &str, secret_key: &str) {
-        write_identity(self.dir.path(), access_key, secret_key);
-        self.process.signal(Signal::SIGHUP);
+    /// Revokes the keys, and accepts these keys instead. That takes a restart.
+    pub fn with_keys(self, access_key: &str, secret_key: &str) -> Self {
+        let Self { address, process, ports, dir } = self;
+        process.stop();
+
+        write_identity(dir.path(), access_key, secret_key);
+        Self { address, process: spawn(dir.path(), &ports), ports, dir }
     }
 
     /// Copies the contents of `dir` into the folder `prod`.
