@@ -74,7 +74,9 @@ fn stay_healthy(cluster: &Cluster, event: &str, period: Duration) -> Vec<u64> {
         std::thread::sleep(CHECK_INTERVAL);
     }
 
-    samples.iter_mut().for_each(|samples| samples.sort_unstable());
+    for samples in &mut samples {
+        samples.sort_unstable();
+    }
     let medians = samples.iter().map(|samples| samples[samples.len() / 2]).collect();
     println!("after {event}: healthy within {settled:.0?}, and the launchers use {medians:?} MiB");
     medians

@@ -327,7 +327,9 @@ async fn build_request_and_save(
     let mut manifest = match external.cloned() {
         Some(external) => {
             let progress = job.step_reporter(SAVING_STEP);
-            let save = async move |request| quorate_snapshot::external::save(&external.etcd, request, progress).await;
+            let save = async move |request| {
+                Box::pin(quorate_snapshot::external::save(&external.etcd, request, progress)).await
+            };
             on_own_thread(&request, save).await?
         }
         None => Box::pin(save_from_local_etcd(service, &request)).await?,
