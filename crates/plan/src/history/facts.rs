@@ -92,6 +92,8 @@ pub struct TimelineSummary {
     pub origin: Option<TimelineRecord>,
     /// The records that report writes which this timeline lacks.
     pub divergences: Vec<TimelineRecord>,
+    /// The ends of the timelines from which a server has returned to this timeline, as it does in an undo.
+    pub(super) returned_from: Vec<ArchivePoint>,
 }
 
 impl TimelineSummary {
@@ -133,6 +135,9 @@ impl TimelineSummary {
         }
         if record.divergence.is_some() && is_trusted {
             self.divergences.push(record.clone());
+        }
+        if record.reason == RecordReason::Continued && is_trusted {
+            self.returned_from.extend(record.replaces.iter().cloned());
         }
     }
 

@@ -67,6 +67,24 @@ impl TimelineGraph {
     #[must_use]
     pub fn write_order(&self, history: &History, point: &ArchivePoint) -> Option<impl Ord + use<>> {
         let age = history.age_of(&point.timeline)?;
+
+        // If an undo has itself been undone, the writes between the two follow the earlier part of the newer timeline.
+        let precedes_point = |end: &&ArchivePoint| {
+            let mut left = self.summary(&end.timeline).origin.iter().flat_map(|origin| &origin.replaces);
+            history.age_of(&end.timeline).is_some_and(|newer| newer < age)
+                && left.any(|left| left.timeline == point.timeline && left.revision < point.revision)
+        };
+        let earlier = self.summary(&point.timeline).returned_from.iter().filter(precedes_point);
+
+        match earlier.filter_map(|end| self.order_of_timeline(history, end)).max() {
+            Some(order) => Some((order, Some(point.revision))),
+            None => Some((self.order_of_timeline(history, point)?, None)),
+        }
+    }
+
+    /// Like [`Self::write_order`], for a history in which only the head has been revived.
+    fn order_of_timeline(&self, history: &History, point: &ArchivePoint) -> Option<impl Ord + use<>> {
+        let age = history.age_of(&point.timeline)?;
         let undone = history.past.iter().skip(age + 1).rposition(|timeline| self.began_after_point(timeline, point));
         let slot = undone.map_or(2 * age, |undone| 2 * (age + 1 + undone) + 1);
         Some((Reverse(slot), Reverse(age), point.revision))

@@ -91,6 +91,12 @@ fn restore_of_a_restore_without_backups_falls_back_to_the_first_parent() {
 }
 
 #[test]
+fn cas_that_were_rotated_between_two_undos_are_the_newest() {
+    let steps = [Step::Restore(0, 0), Step::Idle, Step::Undo(0), Step::Rotate, Step::Idle, Step::Undo(0)];
+    run(&Scenario { legacy: [false; MACHINES], members: 1, steps: steps.to_vec() }, None).unwrap();
+}
+
+#[test]
 fn the_model_finds_an_empty_cluster_beside_backups() {
     let steps = [Step::Wipe(0), Step::Start(0)];
     assert_eq!(violation(&steps, Sabotage::StartBesideBackups), ViolationKind::EmptyCluster);
