@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, UNIX_EPOCH};
 
 use etcd_client::{Txn, TxnOp};
+use nix::sys::signal::Signal;
 use quorate_base::clock;
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
@@ -252,5 +253,30 @@ fn server_without_a_bucket_describes_the_cluster() {
         });
         assert!(!status["problems"].to_string().contains(ErrorCode::SettingsDiffer.name()));
     }
+    cluster.stop();
+}
+
+/// Regression test: until its next listing, a server reported that the bucket could restore nothing.
+#[test]
+fn every_server_learns_of_a_base_that_the_uploader_has_sent() {
+    let store = Store::start();
+    store.inject(Fault::Answer(403, "AccessDenied", "no", Vec::new()), 0, usize::MAX, |seen| {
+        seen.is("PUT", "archive-base")
+    });
+
+    let rarely_listing = |node| uploading(node, &store).env("QUORATE_TEST_ARCHIVE_LIST_MS", "3600000");
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(rarely_listing);
+    cluster.start_in_order();
+    cluster.nodes().iter().for_each(super::wait_restorable);
+
+    put(&cluster[0], "key", "value");
+    let in_bucket = |node: &Node| node.status_json()["archive"]["s3"].clone();
+    eventually("the second server to list the bucket", || {
+        (in_bucket(&cluster[1])["is_base_missing"] == true).then_some(())
+    });
+
+    store.heal();
+    cluster[0].signal(Signal::SIGHUP);
+    eventually("the second server to see the base", || in_bucket(&cluster[1])["windows"].get(0).cloned());
     cluster.stop();
 }

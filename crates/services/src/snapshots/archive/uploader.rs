@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_base::backoff::Backoff;
 use quorate_base::durable::PathContext as _;
 use quorate_base::error::AppError;
 use quorate_base::job::{WorkerPanicked, blocking};
@@ -63,8 +64,10 @@ const BASE_TAKEOVER_INTERVALS: u32 = 10;
 pub(super) const PRUNE_INTERVAL: Duration = Duration::from_secs(2 * 3600);
 /// How often a server that does not prune lists the whole archive, although no check has contradicted it.
 const OUTLINE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-/// The time until the first pruning after a start, and until another attempt after a failure.
+/// The time until the first pruning after a start, and the longest time until another attempt after a failure.
 const PRUNE_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+/// The time until the first retry. It is short, because the status reports the failure until an attempt succeeds.
+const MIN_PRUNE_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// How long uploads wait for the outline of the bucket. After that, they start with the segments after the newest
 /// bases.
 const OUTLINE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -174,6 +177,9 @@ pub(super) struct Uploader {
     learned: Instant,
     next_prune: Instant,
     next_outline: Instant,
+    prune_backoff: Backoff,
+    /// The base that the uploader's check relied on when this server last listed the bases for that reason.
+    followed_base: Option<ArchivePoint>,
     /// The next outline is exact if a check has found that files are gone.
     next_effort: OutlineEffort,
     /// The pruning and outlining of the bucket, which runs beside the uploads.
@@ -224,6 +230,8 @@ impl Uploader {
             next_outline: Instant::now() + if is_outlined { prune_interval(OUTLINE_INTERVAL) } else { Duration::ZERO },
             next_prune: Instant::now()
                 + if is_outlined { prune_interval(PRUNE_RETRY_INTERVAL) } else { Duration::ZERO },
+            prune_backoff: Backoff::new(MIN_PRUNE_RETRY_INTERVAL, PRUNE_RETRY_INTERVAL),
+            followed_base: None,
             next_effort: OutlineEffort::Quick,
             surveying: JoinSet::new(),
             before_survey: (0, Vec::new()),
@@ -351,6 +359,7 @@ impl Uploader {
             view.fresh().await;
             self.follow_checks(service, view);
         }
+        self.follow_base(service, view).await?;
 
         let others = OtherUploaders::of(service, view);
         let is_successor = !others.has_any && is_leader(service);
@@ -466,6 +475,28 @@ impl Uploader {
             self.index.segments.push(changes);
             self.unreported_uploads = 0;
         }
+    }
+
+    /// Lists the bases once if another server has uploaded a base that `index` lacks. Otherwise, this server's status
+    /// would report a gap that the bucket does not have.
+    async fn follow_base(&mut self, service: &SnapshotService, view: &ViewService) -> Result<(), AppError> {
+        let check = current_check(service, view).map(|reported| reported.check);
+        let check = check.filter(|check| check.place == self.place());
+        let Some(SafePoint { point, base_revision: Some(revision), .. }) = check.and_then(|check| check.safe_point)
+        else {
+            return Ok(());
+        };
+
+        let is_known = self.index.bases_of(&point.timeline).any(|base| base.revision == revision);
+        let base = Some(ArchivePoint { timeline: point.timeline, revision });
+        if is_known || self.is_uploading || !self.sending_base.is_empty() || self.followed_base == base {
+            return Ok(());
+        }
+
+        self.refresh_bases(service).await?;
+        self.followed_base = base;
+        self.learned = Instant::now();
+        Ok(())
     }
 
     /// Checks whether this server is about to upload the first writes after a pause. A clone that was started during
@@ -735,8 +766,13 @@ impl Uploader {
             Err(failure) => Some(failure.to_report()),
         };
 
-        let next =
-            |usual| Instant::now() + prune_interval(if failure.is_some() { PRUNE_RETRY_INTERVAL } else { usual });
+        let retry = if failure.is_some() {
+            Some(self.prune_backoff.next_delay())
+        } else {
+            self.prune_backoff.reset();
+            None
+        };
+        let next = |usual| Instant::now() + prune_interval(retry.unwrap_or(usual));
         self.next_prune = next(PRUNE_INTERVAL);
         self.next_outline = next(OUTLINE_INTERVAL);
 
