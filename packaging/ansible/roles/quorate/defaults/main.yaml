@@ -11,7 +11,7 @@ quorate_public_key: ""
 quorate_token: ""
 # The inventory group that contains the servers of the cluster.
 quorate_group: quorate
-# The address at which the other servers can reach this host.
+# The IP address or DNS name at which the other servers can reach this host.
 quorate_address: "{{ ansible_host | default(inventory_hostname) }}"
-# Additional options for /etc/quorate/config.yaml, with the same names and values as in that file.
+# Options for /etc/quorate/config.yaml, with the same names and values as in that file. They override the role's own.
 quorate_config: {}

@@ -24,7 +24,7 @@ argument_specs:
         type: str
         default: quorate
       quorate_address:
-        description: The address at which the other servers can reach this host.
+        description: The IP address or DNS name at which the other servers can reach this host.
         type: str
       quorate_config:
         description: Additional options for config.yaml.

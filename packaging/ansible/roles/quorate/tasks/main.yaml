@@ -8,6 +8,9 @@
       quorate_public_key requires quorate_releases.
     quiet: true
 
+- name: Work out the options
+  ansible.builtin.import_tasks: options.yaml
+
 - name: Install the given package
   ansible.builtin.import_tasks: package.yaml
   vars:
