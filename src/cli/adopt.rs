@@ -113,13 +113,17 @@ async fn prepare(args: &AdoptArgs, request: &AdoptRequest) -> Result<(), AppErro
     }
 
     let stop = plan.service.disable_command();
+    let finish = match (&stop, &plan.dependent_units[..]) {
+        (None, _) => "stop and disable etcd, and then run".to_owned(),
+        (Some(_), []) => "run".to_owned(),
+        (Some(_), units) => format!("first change {} as the warning says, and then run", escape_control(&names(units))),
+    };
     let text = match &snapshot {
         None => format!("{}\nThis is a dry run, so nothing was changed.\n", format_plan(plan)),
         Some(path) => format!(
-            "saved {}\n{} is prepared, and etcd is still running. To finish, {}:\n",
+            "saved {}\n{} is prepared, and etcd is still running. To finish, {finish}:\n",
             path.display(),
-            escape_control(&plan.member),
-            if stop.is_some() { "run" } else { "stop and disable etcd, and then run" }
+            escape_control(&plan.member)
         ),
     };
     let next = stop.into_iter().chain(["systemctl enable --now quorate-server".to_owned()]).collect();
@@ -159,9 +163,12 @@ fn print(args: &AdoptArgs, text: &str, result: &AdoptOutput<'_, impl Serialize>)
     Ok(())
 }
 
+fn names(names: &[String]) -> String {
+    listed(&names.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
 fn format_plan(plan: &AdoptionPlan) -> String {
     let row = |label, value: String| labelled_row(label, &escape_control(&value));
-    let names = |names: &[String]| listed(&names.iter().map(String::as_str).collect::<Vec<_>>());
 
     let member = format!("member {} (pid {})", escape_control(&plan.member), plan.pid);
     let cas = match plan.cas {

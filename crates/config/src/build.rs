@@ -247,9 +247,21 @@ fn client_urls(builder: &mut OptionParser<'_>, host: &HostFacts) -> Vec<ClientUr
     for (spec, access) in
         [(&options::CLIENT_URLS_PASSWORD, ClientAccess::Password), (&options::CLIENT_URLS_OPEN, ClientAccess::Open)]
     {
-        for (text, origin) in builder.resolved.all(spec).to_vec() {
-            // Parse errors have already been reported.
-            let Ok(url) = ClientUrl::parse(&text, access) else { continue };
+        // Parse errors have already been reported.
+        let parse =
+            |(text, origin): &(String, OptionOrigin)| Some((ClientUrl::parse(text, access).ok()?, origin.clone()));
+        let mut given: Vec<_> = builder.resolved.all(spec).iter().filter_map(parse).collect();
+
+        // An address beside a listener on every address is only advertised, so it may be behind NAT.
+        for listener in given.clone().into_iter().map(|(url, _)| url) {
+            let Some(index) = given.iter().position(|(url, _)| url.is_advertised_by(&listener)) else { continue };
+            let (advertised, _) = given.remove(index);
+            for (url, _) in given.iter_mut().filter(|(url, _)| *url == listener) {
+                url.advertised_ip = Some(advertised.address.ip());
+            }
+        }
+
+        for (url, origin) in given {
             check_local_address(builder, host, spec, url.address.ip(), &origin, true);
             let port_option = checks::ports_in_use(builder).find(|other| builder.port(other) == url.address.port());
             let conflict = match (port_option, urls.iter().find(|other| other.conflicts_with(&url))) {

@@ -14,6 +14,8 @@ pub struct ClientUrl {
     /// True for `https`, and false for `http`.
     pub is_tls: bool,
     pub address: SocketAddr,
+    /// The address that clients discover in place of the node's. Only a listener on every address can have one.
+    pub advertised_ip: Option<IpAddr>,
 }
 
 impl ClientUrl {
@@ -38,7 +40,19 @@ impl ClientUrl {
             None => rest.parse(),
         };
         let address = address.ok().filter(|address| address.port() > 0).ok_or(requirement)?;
-        Ok(Self { access, is_tls, address })
+        Ok(Self { access, is_tls, address, advertised_ip: None })
+    }
+
+    /// Checks whether this URL, if it is listed together with `listener`, only says which address that advertises.
+    pub(crate) fn is_advertised_by(&self, listener: &Self) -> bool {
+        let own = self.address.ip();
+        let everywhere = listener.address.ip();
+        let is_covered = everywhere.is_unspecified() && (everywhere.is_ipv6() || own.is_ipv4());
+
+        (self.access, self.is_tls, self.address.port()) == (listener.access, listener.is_tls, listener.address.port())
+            && is_covered
+            && !own.is_unspecified()
+            && !own.is_loopback()
     }
 
     /// Checks whether the two URLs cannot both be bound.
@@ -70,7 +84,11 @@ impl ClientUrl {
     pub fn advertised(&self, node_ip: IpAddr, node_host: &str) -> String {
         let address = self.address.ip();
         let is_at_node = address.is_unspecified() || address == node_ip;
-        let host = if is_at_node { node_host.to_owned() } else { address.to_string() };
+        let host = match self.advertised_ip {
+            Some(advertised) => advertised.to_string(),
+            None if is_at_node => node_host.to_owned(),
+            None => address.to_string(),
+        };
         let url = ServerUrl { host, port: self.address.port() }.to_string();
         if self.is_tls { url } else { url.replacen("https", "http", 1) }
     }

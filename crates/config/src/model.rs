@@ -380,6 +380,19 @@ impl Config {
         ServerUrl { host: self.advertise_host.clone().unwrap_or_else(|| self.node_ip().to_string()), port }
     }
 
+    /// Makes this process reach the server's own listeners without resolving `advertise-host`.
+    pub fn register_own_listeners(&self) {
+        let Some(name) = &self.advertise_host else { return };
+        let register = |address, port| quorate_base::host::register_own_listener(name, (address, port).into());
+
+        let bound = self.bind_address.filter(|address| !address.is_unspecified());
+        register(bound.unwrap_or(self.node_ip()), self.supervisor_port);
+        if self.external.is_none() {
+            register(self.node_ip(), self.etcd.client_port);
+            register(self.node_ip(), self.etcd.peer_port);
+        }
+    }
+
     /// Returns the URL that clients of `listener` discover for this server.
     #[must_use]
     pub fn advertised_client_url(&self, listener: &ClientUrl) -> String {

@@ -1,17 +1,20 @@
 //! Selects the settings that a server stores with its backups, and turns them back into a configuration file for a new
 //! machine.
 //!
-//! Anyone who can read the bucket can read these settings. They therefore never include secrets, paths, this machine's
-//! addresses or commands.
+//! Anyone who can read the bucket can read these settings. They therefore never include secrets, paths or commands.
+//! The URLs for clients without a certificate are recorded, but never applied, because the new network may be less
+//! private than the old network.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use quorate_plan::client_access::ClientAccess;
 use quorate_plan::history::record::SavedSettings;
 
 use crate::layers::ResolvedOptions;
 use crate::options::{self, OPTIONS, OptionSpec};
-use crate::{Config, Datastore, RawOptions, files, s3};
+use crate::{ClientUrl, Config, Datastore, RawOptions, files, s3};
 
 /// The drop-in file that is written if the main file exists already.
 const DROP_IN_NAME: &str = "50-restored.yaml";
@@ -42,6 +45,8 @@ const SAVED: [&str; 23] = [
     "etcd-s3-storage-class",
     "etcd-s3-only",
 ];
+
+const CLIENT_URL_KINDS: [ClientAccess; 2] = [ClientAccess::Password, ClientAccess::Open];
 
 /// The options that a new machine does not need to be told about. It has its own values, or the restore provides them.
 const IRRELEVANT: [&str; 15] = [
@@ -103,10 +108,50 @@ pub(super) fn collect(resolved: &ResolvedOptions, config: &Config) -> SavedSetti
             saved.options.insert(spec.name.to_owned(), values);
         } else if is_reported_if_omitted(spec.name) {
             saved.omitted.push(spec.name.to_owned());
+            // No version applies these values, because `is_saved` rejects them.
+            if is_client_url_option(spec.name) {
+                saved.options.insert(spec.name.to_owned(), values);
+            }
         }
     }
     saved.recipients = config.snapshot.encryption.recipient_lines();
     saved
+}
+
+fn is_client_url_option(name: &str) -> bool {
+    CLIENT_URL_KINDS.iter().any(|access| access.option() == name)
+}
+
+/// Returns the lines of configuration that serve the recorded URLs for clients without a certificate, for each kind of
+/// URL that is not among the `served` URLs. An address for which `is_local` is false is replaced with `node_ip`.
+#[must_use]
+pub fn client_url_lines(
+    saved: &SavedSettings,
+    served: &[ClientUrl],
+    node_ip: IpAddr,
+    is_local: impl Fn(IpAddr) -> bool,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for access in CLIENT_URL_KINDS.into_iter().filter(|access| served.iter().all(|url| url.access != *access)) {
+        let recorded = saved.options.get(access.option()).into_iter().flatten();
+
+        let mut urls: Vec<String> = Vec::new();
+        for mut url in recorded.filter_map(|text| ClientUrl::parse(text, access).ok()) {
+            let address = url.address.ip();
+            if !address.is_unspecified() && !is_local(address) {
+                url.address = SocketAddr::new(node_ip, url.address.port());
+            }
+            let quoted = format!("\"{url}\"");
+            if !urls.contains(&quoted) {
+                urls.push(quoted);
+            }
+        }
+
+        if !urls.is_empty() {
+            lines.push(format!("{}: [{}]", access.option(), urls.join(", ")));
+        }
+    }
+    lines
 }
 
 /// Returns the file to which a restore writes its settings: the main file if that is missing, and otherwise a drop-in.
@@ -140,6 +185,7 @@ mod tests {
         assert!(IRRELEVANT.iter().all(|name| options::find(name).is_some()));
         for (name, value, expected) in [
             ("on-event", "reboot", false),
+            ("client-urls-open", "http://0.0.0.0:2379", false),
             ("heartbeat-url", "https://hc-ping.com/secret", false),
             ("etcd-binary", "/tmp/etcd", false),
             ("datastore-endpoint", "sqlite://", true),
@@ -158,6 +204,25 @@ mod tests {
             [("etcd-s3-new-option", true), ("etcd-s3-sse", true), ("etcd-s3-bucket", false), ("node-name", false)]
         {
             assert_eq!(is_reported_if_omitted(name), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn client_urls_move_to_the_address_of_the_new_machine() {
+        let node_ip: IpAddr = "10.2.0.1".parse().unwrap();
+        let is_local = |address: IpAddr| address.is_loopback() || address == node_ip;
+        let open = ClientUrl::parse("http://127.0.0.1:1", ClientAccess::Open).unwrap();
+
+        for (recorded, expected) in [
+            ("http://[::]:2379", r#""http://[::]:2379""#),
+            ("http://10.0.0.1:2379 http://localhost:2379", r#""http://10.2.0.1:2379", "http://127.0.0.1:2379""#),
+            ("http://10.0.0.1:2379 http://10.1.0.1:2379 $(reboot)", r#""http://10.2.0.1:2379""#),
+        ] {
+            let values = recorded.split(' ').map(str::to_owned).collect();
+            let saved = SavedSettings { options: [("client-urls-open".into(), values)].into(), ..Default::default() };
+
+            assert_eq!(client_url_lines(&saved, &[], node_ip, is_local), [format!("client-urls-open: [{expected}]")]);
+            assert!(client_url_lines(&saved, &[open], node_ip, is_local).is_empty());
         }
     }
 }

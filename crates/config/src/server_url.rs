@@ -127,7 +127,8 @@ pub(super) fn is_host_name(text: &str) -> bool {
     let name = text.strip_prefix("*.").unwrap_or(text).to_ascii_lowercase();
     // A value such as 10.0.0.256 is a mistyped address, not a name.
     let numeric = name.split('.').all(|label| label.chars().all(|c| c.is_ascii_digit()));
-    name.len() <= 253 && !numeric && name.split('.').all(is_label)
+    // Resolvers and TLS libraries accept underscores, and installers copy such names from their inventories.
+    name.len() <= 253 && !numeric && name.replace('_', "x").split('.').all(is_label)
 }
 
 #[cfg(test)]

@@ -166,7 +166,6 @@ pub fn reserved_flag_hint(key: &str) -> Option<&'static str> {
             "for clients without a certificate, use `client-urls-password`, or `client-urls-open`, which gives anyone \
              full access while authentication is disabled. Otherwise, use `node-ip` and the port options"
         }
-        "listen-metrics-urls" => "use `etcd-expose-metrics: true`, and `etcd-metrics-port` to change the port",
         "cert-file"
         | "key-file"
         | "client-cert-auth"
@@ -248,10 +247,7 @@ mod tests {
         ] {
             assert!(reserved_flag_hint(key).is_some(), "{key}");
         }
-        assert!(
-            reserved_flag_hint("listen-metrics-urls").is_some_and(|instead| instead.contains("`etcd-expose-metrics"))
-        );
-        for key in ["max-txn-ops", "snapshot-count", "quota-backend-bytes", "cipher-suites", "metrics"] {
+        for key in ["max-txn-ops", "snapshot-count", "quota-backend-bytes", "cipher-suites", "listen-metrics-urls"] {
             assert!(reserved_flag_hint(key).is_none(), "{key}");
         }
     }

@@ -10,6 +10,7 @@ use std::{fs, io};
 use etcd_client::{AlarmAction, AlarmType, Certificate, Client, ConnectOptions, Identity, TlsOptions};
 use futures_util::future::BoxFuture;
 use quorate_base::datadir::DataDir;
+use quorate_base::datastore_endpoint::EtcdUrl;
 use quorate_base::error::{causes, diagnostic};
 use quorate_pki::{CaFile, SERVER_CA};
 use quorate_plan::cluster_record::MemberIdentity;
@@ -257,6 +258,11 @@ impl EtcdClient {
             let options = ConnectOptions::new().with_connect_timeout(REQUEST_TIMEOUT).with_timeout(timeout);
             // Only a member that has not been adopted yet serves plain HTTP.
             let options = if url.starts_with("http://") { options } else { options.with_tls(tls) };
+
+            // The server's certificate has its address too.
+            let parsed = EtcdUrl::parse(url, true).ok().filter(|url| url.is_tls);
+            let own = parsed.and_then(|url| quorate_base::host::own_address(&url.host, url.port));
+            let url = own.map_or_else(|| url.to_owned(), |address| format!("https://{address}"));
             Ok(Self { client: with_request_timeout(Client::connect([url], Some(options))).await?, timeout })
         })
     }

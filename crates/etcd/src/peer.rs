@@ -95,7 +95,7 @@ pub(crate) fn get_with_headers<'a>(
             .with_client_auth_cert(chain, key)
             .map_err(|error| invalid(PEER_LEAF, error))?;
 
-        let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect((host, port))).await;
+        let connected = tokio::time::timeout(PROBE_TIMEOUT, quorate_base::host::connect(host, port)).await;
         let connected = connected.unwrap_or_else(|_| Err(late()));
         let stream = connected.map_err(|source| ProbeError::Connect { url: url.to_owned(), source })?;
 

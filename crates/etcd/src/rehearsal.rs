@@ -9,7 +9,7 @@
 //! `etcd-arg` is empty.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -169,8 +169,7 @@ struct Rehearsal<'a> {
 
 impl<'a> Rehearsal<'a> {
     fn new(config: &'a Config, data: &'a DataDir, etcd: &'a InstalledEtcd) -> Result<Self, RehearsalError> {
-        // The embedded etcd may exist only in this process's memory, which other users cannot read.
-        let user = if etcd.program.source == BinarySource::Embedded { None } else { config.etcd.user.as_ref() };
+        let user = config.etcd.user.as_ref().filter(|user| can_run_as(&etcd.program, user));
         let places = [data.db(), std::env::temp_dir()].into_iter();
         let mut places = places.filter(|dir| host::free_bytes(dir).is_some_and(|free| free >= MIN_FREE_BYTES));
         let place = places
@@ -237,6 +236,19 @@ impl<'a> Rehearsal<'a> {
             Err(why) => Outcome::Refused(format!("quorate cannot use etcd with this setting: {why}")),
         }
     }
+}
+
+/// Checks whether the test should run as `user`, so that it fails on a key file that the real etcd could not read.
+/// Only the embedded etcd may run with more privileges, if the server has not yet let that user reach it.
+fn can_run_as(program: &EtcdProgram, user: &SystemUser) -> bool {
+    if program.source != BinarySource::Embedded {
+        return true;
+    }
+
+    let is_in_memory = program.path.starts_with("/proc/self/fd");
+    let is_open =
+        |dir: &Path| dir.metadata().is_ok_and(|found| host::can_traverse(&found, user.uid, |gid| gid == user.gid));
+    nix::unistd::geteuid().is_root() && (is_in_memory || program.path.ancestors().skip(1).all(is_open))
 }
 
 fn build_command(program: &EtcdProgram, settings: &[EtcdFlag], user: Option<&SystemUser>) -> Command {

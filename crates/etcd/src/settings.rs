@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use quorate_base::datadir::DataDir;
+use quorate_base::datastore_endpoint::EtcdUrl;
 use quorate_base::host;
 use quorate_base::version::EtcdVersion;
 use quorate_config::{Config, EtcdArg};
@@ -315,10 +316,28 @@ pub fn settings(config: &Config, data: &DataDir, identity: &MemberStartOptions, 
 
     for arg in &config.etcd.args {
         let EtcdFlag { key, value } = present_setting(arg, version);
+        let value =
+            if key == "listen-metrics-urls" { with_own_metrics_urls(&value, &addresses.metrics) } else { value };
         set_flag(&mut all, &key, &value);
     }
 
     all
+}
+
+/// Adds those of the `own` addresses to the metrics URLs from `etcd-arg` that they do not serve already. The launcher
+/// reads etcd's metrics on loopback.
+fn with_own_metrics_urls(given: &str, own: &[SocketAddr]) -> String {
+    let given_urls: Vec<EtcdUrl> = given.split(',').filter_map(|url| EtcdUrl::parse(url, false).ok()).collect();
+    let serves = |url: &EtcdUrl, own: &SocketAddr| {
+        let address = if url.host == "localhost" { Some(Ipv4Addr::LOCALHOST.into()) } else { url.host.parse().ok() };
+        !url.is_tls
+            && url.port == own.port()
+            && address.is_some_and(|address: IpAddr| address.is_unspecified() || address == own.ip())
+    };
+
+    let missing = own.iter().filter(|own| !given_urls.iter().any(|url| serves(url, own)));
+    let all = missing.map(|own| url("http", *own)).chain([given.to_owned()]);
+    all.filter(|url| !url.is_empty()).collect::<Vec<_>>().join(",")
 }
 
 /// Like [`settings`], but for a short test run as a new member in the empty directory `dir`.
@@ -629,6 +648,20 @@ mod tests {
             let until = if row.until == NO_END_VERSION { "–".to_owned() } else { row.until.to_string() };
             let line = format!("| {} | {} | {} | `{}={}` |", row.purpose, row.from, until, row.key, row.value);
             assert!(page.contains(&line), "docs/reference/etcd-settings.md lacks: {line}");
+        }
+    }
+
+    #[test]
+    fn metrics_urls_from_etcd_arg_never_take_the_launchers_url_away() {
+        let own = ["127.0.0.1:2381".parse().unwrap()];
+        for (given, expected) in [
+            ("http://10.1.0.1:2381", "http://127.0.0.1:2381,http://10.1.0.1:2381"),
+            ("https://0.0.0.0:9379", "http://127.0.0.1:2381,https://0.0.0.0:9379"),
+            ("http://0.0.0.0:2381", "http://0.0.0.0:2381"),
+            ("http://localhost:2381,http://10.1.0.1:2381", "http://localhost:2381,http://10.1.0.1:2381"),
+            ("", "http://127.0.0.1:2381"),
+        ] {
+            assert_eq!(with_own_metrics_urls(given, &own), expected);
         }
     }
 }

@@ -13,7 +13,9 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use crate::authority::{CaBundle, CaKeyPair, CaSource, CertificateAuthority, PEER_CA, SERVER_CA};
 use crate::ca_file::CaFile;
 use crate::error::PkiError;
-use crate::leaf::{self, LAUNCHER_LEAF, LEAF_PROFILES, LeafSubject, PEER_LEAF, SubjectAltNames, alt_name_text, sign};
+use crate::leaf::{
+    self, LAUNCHER_LEAF, LEAF_PROFILES, LeafSubject, PEER_LEAF, SERVER_LEAF, SubjectAltNames, alt_name_text, sign,
+};
 use crate::tls::{der_certificates, pem_text, private_key_in, validity};
 use crate::x509;
 
@@ -94,11 +96,11 @@ pub fn certificate_count(pem: &str) -> usize {
     der_certificates(pem).len()
 }
 
-/// Writes what a launcher needs to connect to etcd's members into the empty directory `trial`. The keys of the CAs are
-/// never written.
+/// Writes what etcd needs to start, and what a launcher needs to connect to etcd's members, into the empty directory
+/// `trial`. The keys of the CAs are never written.
 pub fn write_trial_certificates(trial: &DataDir, cas: &CaBundle, names: &SubjectAltNames) -> Result<(), PkiError> {
     let now = clock::now();
-    for (authority, name) in [(SERVER_CA, LAUNCHER_LEAF), (PEER_CA, PEER_LEAF)] {
+    for (authority, name) in [(SERVER_CA, LAUNCHER_LEAF), (SERVER_CA, SERVER_LEAF), (PEER_CA, PEER_LEAF)] {
         let ca = cas.get(authority);
         let files = trial.certificate(authority);
         let authority = CertificateAuthority::parse(&files, &ca.certificate, ca.key.reveal(), now)?;

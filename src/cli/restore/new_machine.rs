@@ -10,7 +10,7 @@ use quorate_base::datadir::lock;
 use quorate_base::durable::{self, PRIVATE_DIR_MODE, PRIVATE_FILE_MODE, PendingDir};
 use quorate_base::environment;
 use quorate_base::error::{AppError, diagnostic};
-use quorate_base::host::HostFacts;
+use quorate_base::host::{self, HostFacts};
 use quorate_config::files::DropInDraft;
 use quorate_config::options::{self, OPTIONS, OptionKind, OptionSpec};
 use quorate_config::{
@@ -170,6 +170,17 @@ pub(super) fn no_uploads_note(context: &RestoreContext<'_>) -> Option<String> {
     })
 }
 
+/// Returns the lines that bring back the URLs for clients without a certificate, if a new machine lacks them.
+pub(super) fn client_url_lines(context: &RestoreContext<'_>) -> Vec<String> {
+    let config = &context.config;
+    match &context.found.settings {
+        Some(saved) if context.found.situation.data == LocalData::Missing => {
+            saved_settings::client_url_lines(saved, &config.client_urls, config.node_ip(), host::can_listen_on)
+        }
+        _ => Vec::new(),
+    }
+}
+
 /// Fails unless a restored copy would be isolated from the real cluster, its database and its backups.
 pub(super) fn check_rehearsal(context: &RestoreContext<'_>) -> Result<(), AppError> {
     let config = &context.config;
@@ -321,8 +332,9 @@ fn restored_values(context: &RestoreContext<'_>) -> Result<(OptionValues, Vec<St
 
     let known = saved.iter().filter(|(name, values)| saved_settings::is_saved(name, values));
     let values = known.filter_map(|(name, values)| Some((options::find(name)?.name, values.clone()))).collect();
-    let missing: Vec<&str> =
-        omitted.iter().map(String::as_str).filter(|name| options::find(name).is_none_or(lacks)).collect();
+    // The plan shows the options whose values were only recorded.
+    let unknown = omitted.iter().filter(|name| !saved.contains_key(*name));
+    let missing: Vec<&str> = unknown.map(String::as_str).filter(|name| options::find(name).is_none_or(lacks)).collect();
     let note = (!missing.is_empty()).then(|| format!("these options were not saved: {}", missing.join(", ")));
     Ok((values, note.into_iter().collect()))
 }

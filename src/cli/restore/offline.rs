@@ -64,6 +64,7 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     } else {
         plan.add_notes(new_machine::no_uploads_note(&context));
     }
+    plan.client_url_lines = new_machine::client_url_lines(&context);
     if !plan.review(&context)? {
         return Ok(());
     }
@@ -226,6 +227,10 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
         && plan.writes.is_empty()
     {
         paragraphs.push(format!("Before you start it, make sure that the server uses `etcd-binary: {etcd}`."));
+    }
+    if !plan.client_url_lines.is_empty() {
+        paragraphs
+            .push("Clients without a certificate cannot connect until you add the lines from the plan.".to_owned());
     }
     if context.found.situation.has_peers && report.serving.is_empty() {
         paragraphs.push("The other servers join it by themselves once quorate is running there.".to_owned());

@@ -1,5 +1,6 @@
 //! The plan of a restore, as text and as JSON. After the restore, the same value also holds the result.
 
+use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use quorate_base::clock;
@@ -70,6 +71,8 @@ pub(super) struct RestoreSummary {
     /// The files and directories that are written, apart from the server's data.
     pub writes: Vec<PathBuf>,
     pub notes: Vec<String>,
+    /// The lines of configuration with which a new machine would serve the cluster's clients without a certificate.
+    pub client_url_lines: Vec<String>,
     pub keys: Option<u64>,
     /// The revision from which the cluster continues.
     pub revision: Option<i64>,
@@ -156,6 +159,7 @@ impl RestoreSummary {
             effect: String::new(),
             writes: Vec::new(),
             notes: Vec::new(),
+            client_url_lines: Vec::new(),
             keys: None,
             revision: None,
             needs_start: false,
@@ -233,6 +237,18 @@ impl RestoreSummary {
 
         self.writes.iter().for_each(|path| row("writes", &path.display().to_string()));
         self.notes.iter().for_each(|note| row("note", note));
+
+        if !self.client_url_lines.is_empty() {
+            row(
+                "clients",
+                "the cluster also served clients without a certificate. To serve them again, add this to each \
+                 server's configuration, with that server's addresses:",
+            );
+            // The lines are never wrapped, so that they can be copied.
+            for line in &self.client_url_lines {
+                let _ = writeln!(text, "{:14}{line}", "");
+            }
+        }
         text
     }
 

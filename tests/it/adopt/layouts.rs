@@ -5,7 +5,7 @@ use quorate_base::error::ErrorCode;
 use super::*;
 
 /// Adds the variables that a refusal has printed to a member's flags.
-fn apply_printed_variables(plain: &mut PlainCluster, member: usize, refusal: &Ran) {
+pub fn apply_printed_variables(plain: &mut PlainCluster, member: usize, refusal: &Ran) {
     let variables = refusal.err.lines().filter_map(|line| line.trim().strip_prefix("ETCD_")?.split_once('='));
     let flags: Vec<_> =
         variables.map(|(name, value)| (name.to_lowercase().replace('_', "-"), value.to_owned())).collect();

@@ -1,5 +1,7 @@
 //! `quorate adopt` takes over a plain etcd cluster while clients are using it, and gives it back.
 
+mod discovery;
+mod hand_written;
 mod interruptions;
 mod layouts;
 mod refusals;

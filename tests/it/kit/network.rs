@@ -98,6 +98,13 @@ impl Network {
         must(&["-n", &self.namespace(node), "address", act, &address, "dev", "eth0"]);
     }
 
+    /// Gives a node an address in a second network, such as a network for clients, and returns that address.
+    pub fn add_second_address(&self, node: usize) -> IpAddr {
+        let address = Ipv4Addr::new(10, 78, 0, u8::try_from(node + 1).unwrap());
+        must(&["-n", &self.namespace(node), "address", "add", &format!("{address}/24"), "dev", "eth0"]);
+        address.into()
+    }
+
     /// Adds a default route, which a server uses to detect its own address.
     pub fn add_default_route(&self, node: usize) {
         must(&["-n", &self.namespace(node), "route", "add", "default", "dev", "eth0"]);

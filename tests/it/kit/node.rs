@@ -320,7 +320,13 @@ impl Node {
     /// quorate.
     pub(super) fn command_of(&self, program: &std::path::Path) -> Command {
         let mut command = match (&self.host.namespace, &self.host.hosts_file) {
-            (Some(namespace), _) => network::command_in(namespace, program),
+            (Some(namespace), None) => network::command_in(namespace, program),
+            (Some(namespace), Some(hosts_file)) => {
+                let inner = super::dns::command_with_hosts(hosts_file, program);
+                let mut command = network::command_in(namespace, inner.get_program().as_ref());
+                command.args(inner.get_args());
+                command
+            }
             (None, Some(hosts_file)) => super::dns::command_with_hosts(hosts_file, program),
             (None, None) => Command::new(program),
         };

@@ -62,6 +62,8 @@ pub struct PlainCluster {
     // The processes must end before their directories are removed.
     processes: Vec<Option<MemberProcess>>,
     pub servers: Cluster,
+    /// The host on which etcdctl runs, if that is not the test's own host. It never runs a server.
+    pub client: Option<Node>,
     /// The flags of each member, which apply from its next start.
     pub flags: Vec<BTreeMap<String, String>>,
     pub etcd: Etcd,
@@ -73,8 +75,21 @@ pub struct PlainCluster {
 impl PlainCluster {
     /// Prepares `count` members and their servers, without starting any of them.
     pub fn new(etcd: &Etcd, layout: Layout, count: usize) -> Self {
+        Self::on(Cluster::founding(etcd, count), etcd, layout)
+    }
+
+    /// Like [`Self::new`], but each member and the clients have their own host. Skips the test and returns `None` if
+    /// network namespaces are not allowed.
+    pub fn in_network(etcd: &Etcd, layout: Layout, count: usize) -> Option<Self> {
+        let mut servers = Cluster::independent_in_network(etcd, count)?.with_founders();
+        let mut client = Node::new(etcd);
+        client.host = servers.add_host();
+        Some(Self { client: Some(client), ..Self::on(servers, etcd, layout) })
+    }
+
+    fn on(servers: Cluster, etcd: &Etcd, layout: Layout) -> Self {
         let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().unwrap();
-        let servers = Cluster::founding(etcd, count);
+        let count = servers.nodes().len();
         let urls: Vec<String> = servers.nodes().iter().map(Node::control_url).collect();
         let servers = servers.with(|node| configured(node, etcd, layout, &urls));
         let addresses: Vec<String> = servers.nodes().iter().map(|node| node.host.address.to_string()).collect();
@@ -110,7 +125,15 @@ impl PlainCluster {
             flags
         };
         let flags = addresses.iter().zip(1..).map(flags_of).collect();
-        Self { processes: (0..count).map(|_| None).collect(), servers, flags, etcd: etcd.clone(), layout, dir }
+        Self {
+            processes: (0..count).map(|_| None).collect(),
+            servers,
+            client: None,
+            flags,
+            etcd: etcd.clone(),
+            layout,
+            dir,
+        }
     }
 
     /// Starts all members, and waits until they serve.
@@ -130,7 +153,7 @@ impl PlainCluster {
 
     /// Returns the command that runs a plain member.
     pub fn command(&self, member: usize) -> Command {
-        let (mut command, flags) = (Command::new(self.etcd.binary()), &self.flags[member]);
+        let (mut command, flags) = (self.servers[member].command_of(&self.etcd.binary()), &self.flags[member]);
         command.env_clear().env("GOMAXPROCS", "1").stdin(Stdio::null());
         match self.layout {
             Layout::Kubeadm => command.args(flags.iter().map(|(key, value)| format!("--{key}={value}"))),
@@ -191,12 +214,22 @@ impl PlainCluster {
     pub fn etcdctl_command(&self, members: &[usize], args: &[&str]) -> Command {
         let urls: Vec<&str> =
             members.iter().map(|member| self.flags[*member]["advertise-client-urls"].as_str()).collect();
-        let mut command = Command::new(self.etcd.dir.join("etcdctl"));
-        command.env_clear().stdin(Stdio::null()).arg(format!("--endpoints={}", urls.join(",")));
+        self.etcdctl_at(&urls.join(","), args)
+    }
+
+    /// Like [`Self::etcdctl_command`], but with any endpoints.
+    pub fn etcdctl_at(&self, endpoints: &str, args: &[&str]) -> Command {
+        let mut command = self.client_command(&self.etcd.dir.join("etcdctl"));
+        command.env_clear().stdin(Stdio::null()).arg(format!("--endpoints={endpoints}"));
         let files = [("cacert", "ca.crt"), ("cert", "client.crt"), ("key", "client.key")];
         let files = files.into_iter().filter(|_| self.layout != Layout::Debian);
         command.args(files.map(|(flag, name)| format!("--{flag}={}", self.file(name)))).args(args);
         command
+    }
+
+    /// Returns a command that runs `program` on the clients' host.
+    pub fn client_command(&self, program: &Path) -> Command {
+        self.client.as_ref().map_or_else(|| Command::new(program), |client| client.command_of(program))
     }
 
     pub fn etcdctl(&self, members: &[usize], args: &[&str]) -> Ran {

@@ -12,8 +12,12 @@ use crate::kit::{Etcd, Node, Ran, TOKEN, eventually, files_under};
 
 /// Runs a cluster with encrypted backups, and loses it.
 pub fn lost_cluster(store: &Store) {
+    lose(Node::new(&Etcd::usual()), store);
+}
+
+fn lose(node: Node, store: &Store) {
     let config = format!("{}etcd-snapshot-encryption: token\netcd-snapshot-retention: 17\n", uploading_config(store));
-    let mut node = uploading(Node::new(&Etcd::usual()), store).config(&config).arg(&format!("--token={TOKEN}"));
+    let mut node = uploading(node, store).config(&config).arg(&format!("--token={TOKEN}"));
     start_archiving(&mut node);
     node.quorate(&["backup"]).succeeds();
     put(&node, "key", "newest");
@@ -44,7 +48,10 @@ pub fn restore_from_url(store: &Store, node: &Node, url: &str, token: &str, args
 #[test]
 fn the_bucket_and_the_token_bring_back_the_data_and_the_settings() {
     let store = Store::start();
-    lost_cluster(&store);
+    let lost = Node::new(&Etcd::usual());
+    let open_url = format!("http://127.0.0.1:{}", lost.ports.dashboard());
+    lose(lost.arg(&format!("--client-urls-open={open_url}")), &store);
+
     let mut node = bare_machine();
     assert_ne!(restore_from(&store, &node, "another-long-and-random-token-1234", &[]).code, Some(0));
     json(&restore_from(&store, &node, TOKEN, &["--dry-run"]));
@@ -54,8 +61,10 @@ fn the_bucket_and_the_token_bring_back_the_data_and_the_settings() {
     assert!(json(&listed)["histories"][0]["newest"]["revision"].is_i64(), "{listed:#?}");
     assert!(!node.config_path().exists() && !node.etcd_dir().exists());
 
-    json(&restore_from(&store, &node, TOKEN, &[]));
+    let result = json(&restore_from(&store, &node, TOKEN, &[]));
+    assert_eq!(result["client_url_lines"][0], format!("client-urls-open: [\"{open_url}\"]"));
     let written = fs::read_to_string(node.config_path()).unwrap();
+    assert!(!written.contains("client-urls"), "a restore must not open a URL");
     assert!(written.contains("17") && written.contains("etcd-snapshot-encryption") && !written.contains(TOKEN));
     let before = store.objects("prod");
     node.start_ready();

@@ -443,7 +443,7 @@ fn not_quorate(url: &ServerUrl, why: &str) -> RemoteError {
 async fn connect(url: &ServerUrl, tls: &ClientTls) -> Result<TlsStream<TcpStream>, RemoteError> {
     let unreachable = |source| RemoteError::Unreachable { url: url.clone(), source };
     let late = |_| unreachable(io::ErrorKind::TimedOut.into());
-    let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((url.host.as_str(), url.port))).await;
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, quorate_base::host::connect(&url.host, url.port)).await;
     let stream = connected.map_err(late)?.map_err(unreachable)?;
     let address = stream.peer_addr().map_err(unreachable)?;
     let name = ServerName::try_from(url.host.clone())

@@ -17,6 +17,7 @@ mod machine;
 mod memory;
 mod network;
 mod oom;
+mod own_name;
 mod pipes;
 mod process;
 mod users;
@@ -34,8 +35,9 @@ pub use files::{lock_holder, open_file, open_regular, read_small, read_versioned
 pub use filesystem::{FileSystemKind, file_system, is_mount_point, is_noexec, network_file_system};
 pub use machine::MachineIdentity;
 pub use memory::{available_memory, memory_of};
-pub use network::{ReservedPorts, listener_on, loopback_for};
+pub use network::{ReservedPorts, connected_addresses, listener_on, loopback_for};
 pub use oom::OomKillCounter;
+pub use own_name::{connect, own_address, register_own_listener};
 pub use pipes::{STANDARD_INPUT, is_inherited_pipe, read_pipe, read_pipe_once};
 pub use process::{
     ProcessIdentity, describe_process, identify_process, is_launcher_or_child, parent_pid, process_arguments,

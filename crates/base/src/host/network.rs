@@ -1,5 +1,7 @@
-//! Reserves local ports, selects the loopback address, and finds the process that listens on a port.
+//! Reserves local ports, selects the loopback address, and finds out who uses a port.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -53,6 +55,28 @@ pub fn loopback_for(address: IpAddr) -> IpAddr {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(_) => IpAddr::V6(std::net::Ipv6Addr::LOCALHOST),
     }
+}
+
+/// Returns the addresses of this host at which other hosts are connected to `port`, with the most used address first.
+#[must_use]
+pub fn connected_addresses(port: u16) -> Vec<IpAddr> {
+    let sockets = procfs::net::tcp().unwrap_or_default().into_iter().chain(procfs::net::tcp6().unwrap_or_default());
+
+    let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    for socket in sockets {
+        let local = socket.local_address.ip().to_canonical();
+        let is_from_elsewhere = !local.is_loopback() && socket.remote_address.ip().to_canonical() != local;
+        if socket.state == procfs::net::TcpState::Established
+            && socket.local_address.port() == port
+            && is_from_elsewhere
+        {
+            *counts.entry(local).or_default() += 1;
+        }
+    }
+
+    let mut addresses: Vec<IpAddr> = counts.keys().copied().collect();
+    addresses.sort_by_key(|address| Reverse(counts.get(address).copied()));
+    addresses
 }
 
 /// Returns the PID of the process whose listening TCP socket prevents binding `address`, if that process is visible.

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use quorate_pki::SubjectAltNames;
 use quorate_plan::adoption::settings::KeptSetting;
 use quorate_plan::client_access::ClientAccess;
 use serde_yaml::Value;
 
 use crate::layers::ResolvedOptions;
 use crate::raw_options::RawOptions;
+use crate::server_url::is_host_name;
 use crate::{ClientUrl, Config, encoding, files, options};
 
 const FILE_NAME: &str = "90-adopted.yaml";
@@ -88,10 +90,33 @@ pub fn is_in_effect(setting: &KeptSetting, config: &Config) -> bool {
             is(&quota) || (is_chosen && (quota == 0 || value.parse().is_ok_and(|kept: u64| quota > kept)))
         }
         "etcd-arg" => value.split_once('=').is_some_and(|(key, value)| etcd.argument(key) == Some(value)),
-        "client-urls-open" => ClientUrl::parse(value, ClientAccess::Open)
-            .is_ok_and(|kept| config.client_urls.iter().any(|url| is_same_listener(url, &kept))),
+        "client-urls-open" => ClientUrl::parse(value, ClientAccess::Open).is_ok_and(|kept| {
+            let advertises =
+                |url: &ClientUrl| kept.is_advertised_by(url) && url.advertised_ip == Some(kept.address.ip());
+            config.client_urls.iter().any(|url| is_same_listener(url, &kept) || advertises(url))
+        }),
         _ => false,
     }
+}
+
+/// Checks whether the drop-in file needs `setting`, in addition to the configuration without that file. Addresses are
+/// written even if they are the defaults, because the defaults depend on the host's routes, and on `node-ip`.
+#[must_use]
+pub fn is_needed(setting: &KeptSetting, config: &Config, resolved: &ResolvedOptions) -> bool {
+    match setting.option.as_str() {
+        "node-ip" => !resolved.is_set(&options::NODE_IP),
+        "tls-san" => {
+            let given = SubjectAltNames::new(config.tls_sans.iter().map(String::as_str));
+            !given.all().contains(&setting.value)
+        }
+        _ => !is_in_effect(setting, config),
+    }
+}
+
+/// Checks whether `tls-san` accepts this name from an existing certificate.
+#[must_use]
+pub fn is_certificate_name(name: &str) -> bool {
+    is_host_name(name)
 }
 
 /// Checks whether two URLs serve the same clients. `0.0.0.0` and `::` both stand for every address.
@@ -155,5 +180,7 @@ pub fn text(lines: &[String]) -> String {
     )
 }
 
+#[cfg(test)]
+mod hand_written_tests;
 #[cfg(test)]
 mod tests;

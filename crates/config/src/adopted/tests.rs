@@ -1,7 +1,8 @@
 //! Derives the options for etcd as kubeadm, Debian, Autobase and Pigsty configure it.
 
+use quorate_plan::adoption::facts::MemberFacts;
 use quorate_plan::adoption::flags::EtcdFlags;
-use quorate_plan::adoption::settings::{KeptMember, MemberFacts, keep};
+use quorate_plan::adoption::settings::{KeptMember, keep};
 use quorate_plan::adoption::{AdoptionRefusal, WarningKind};
 use quorate_plan::membership::ListedMember;
 
@@ -57,7 +58,7 @@ wal-dir:\r
 log-outputs: [stderr]\r
 ";
 
-fn arguments(text: &str) -> EtcdFlags {
+pub(super) fn arguments(text: &str) -> EtcdFlags {
     EtcdFlags::of_process(&text.split_whitespace().map(str::to_owned).collect::<Vec<_>>(), &[])
 }
 
@@ -75,12 +76,17 @@ fn kept(flags: &EtcdFlags, peer_url: &str, is_auth_enabled: bool) -> Result<Kept
     let advertised = flags.list("advertise-client-urls", "").map(str::to_owned).collect();
     let facts = MemberFacts {
         listed: ListedMember { peer_urls: vec![peer_url.into()], client_urls: advertised, ..ListedMember::default() },
-        addresses: [("db1.example".to_owned(), vec!["10.0.0.1".parse().unwrap()])].into(),
+        resolved: [("db1.example".to_owned(), vec!["10.0.0.1".parse().unwrap()])].into(),
+        foreign_addresses: Vec::new(),
+        connected_addresses: BTreeMap::new(),
+        source_addresses: Vec::new(),
         certificate_names: Vec::new(),
         is_auth_enabled,
         has_other_members: true,
         configured_ip: "192.168.0.1".parse().unwrap(),
+        is_ip_chosen: false,
         configured_port: 2379,
+        configured_metrics_port: 2381,
     };
     keep(flags, &facts, |key| reserved_flag_hint(key).is_none())
 }
@@ -136,16 +142,11 @@ fn what_quorate_cannot_reproduce_is_refused() {
         (kubeadm("--wal-dir /fast/wal"), "wal-dir"),
         (kubeadm("--force-new-cluster"), "force-new-cluster"),
         (kubeadm("--peer-trusted-ca-file="), "peer-trusted-ca-file"),
-        (kubeadm("--listen-peer-urls=https://10.0.0.1:2390"), "2390"),
-        (kubeadm("--listen-peer-urls=https://10.0.0.1:2380,https://10.9.0.1:2380"), "10.9.0.1"),
-        (kubeadm("--listen-client-urls=https://10.9.0.1:2379"), "10.9.0.1"),
+        (kubeadm("--listen-peer-urls=https://10.0.0.1:2390"), "another address or port"),
         (
             kubeadm("--listen-client-urls=https://0.0.0.0:2379 --advertise-client-urls=https://10.9.0.1:2379"),
             "10.9.0.1",
         ),
-        (kubeadm("--listen-client-urls=https://10.0.0.1:2379,https://10.0.0.1:4001"), "4001"),
-        (autobase("ETCD_LISTEN_CLIENT_URLS=\"https://10.0.0.1:2379,http://127.0.0.1:2379\""), "http://127.0.0.1:2379"),
-        (autobase("ETCD_LISTEN_CLIENT_URLS=\"unix://etcd:1\""), "unix://etcd:1"),
         (autobase("ETCD_PEER_AUTO_TLS=\"True\""), "peer-auto-tls"),
         (yaml(&PIGSTY.replace("allowed-cn:", "allowed-cn: [etcd]")), "peer-cert-allowed-cn"),
         (yaml(&PIGSTY.replace("wal-dir:", "wal-dir: /wal")), "wal-dir"),

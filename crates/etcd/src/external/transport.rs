@@ -19,7 +19,6 @@ use rustls::ClientConfig;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::body::Body;
 use tonic::transport::Endpoint;
@@ -93,7 +92,7 @@ impl TlsFiles {
 
 /// Connects to `url`. The TLS files are read each time, because their owner renews them.
 async fn open_socket(config: ExternalEtcdConfig, url: EtcdUrl, protocol: &'static [u8]) -> io::Result<Box<dyn Socket>> {
-    let socket = TcpStream::connect((url.host.as_str(), url.port)).await?;
+    let socket = quorate_base::host::connect(&url.host, url.port).await?;
     socket.set_nodelay(true)?;
     if !url.is_tls {
         return Ok(Box::new(socket));

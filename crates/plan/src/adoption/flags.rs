@@ -2,6 +2,9 @@
 //! rules in etcd's `server/etcdmain/config.go`.
 
 use std::collections::BTreeMap;
+use std::path::Path;
+
+use quorate_base::datastore_endpoint::EtcdUrl;
 
 /// Where an etcd gets its settings from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -80,6 +83,52 @@ impl EtcdFlags {
         self.get("data-dir").map_or_else(|| format!("{}.etcd", self.get("name").unwrap_or("default")), str::to_owned)
     }
 
+    /// Makes the paths absolute that are used without the previous service, whose working directory is `dir`.
+    pub fn resolve_paths(&mut self, dir: &Path) {
+        let absolute = |path: &str| dir.join(path).to_string_lossy().into_owned();
+        self.values.insert("data-dir".to_owned(), absolute(&self.data_dir()));
+
+        if let Some(log) = self.values.get_mut("wal-dir") {
+            *log = absolute(log);
+        }
+        if let Some(token) = self.values.get_mut("auth-token") {
+            let resolve = |option: &str| match option.split_once('=') {
+                Some((key @ ("pub-key" | "priv-key"), path)) => format!("{key}={}", absolute(path)),
+                _ => option.to_owned(),
+            };
+            *token = token.split(',').map(resolve).collect::<Vec<_>>().join(",");
+        }
+    }
+
+    /// Returns the TCP URLs on which etcd listens for clients.
+    #[must_use]
+    pub fn client_urls(&self) -> Vec<EtcdUrl> {
+        self.tcp_urls("listen-client-urls", "http://localhost:2379")
+    }
+
+    /// Returns the TCP URLs on which etcd listens for its peers.
+    #[must_use]
+    pub fn peer_urls(&self) -> Vec<EtcdUrl> {
+        self.tcp_urls("listen-peer-urls", "http://localhost:2380")
+    }
+
+    /// Returns the TCP URLs on which etcd only serves its metrics and its health.
+    #[must_use]
+    pub fn metrics_urls(&self) -> Vec<EtcdUrl> {
+        self.tcp_urls("listen-metrics-urls", "")
+    }
+
+    fn tcp_urls(&self, key: &str, default: &str) -> Vec<EtcdUrl> {
+        self.list(key, default).filter_map(|url| EtcdUrl::parse(url, false).ok()).collect()
+    }
+
+    /// Checks whether etcd requires a certificate from the clients of `url`. A CA alone has that effect (`ServerConfig`
+    /// in etcd's `client/pkg/transport/listener.go`).
+    #[must_use]
+    pub fn needs_certificate(&self, url: &EtcdUrl) -> bool {
+        url.is_tls && (self.get("trusted-ca-file").is_some() || self.is_on("client-cert-auth"))
+    }
+
     /// Formats flags that begin with `peer-` as the lines to add to this etcd's configuration.
     #[must_use]
     pub fn peer_lines(&self, flags: &[(&str, String)]) -> Vec<String> {
@@ -118,5 +167,19 @@ mod tests {
         assert_eq!(flags.peer_lines(&[("peer-key-file", "/k".into())]), ["--peer-key-file=/k"]);
         assert_eq!(EtcdFlags::default().peer_lines(&[("peer-key-file", "/k".into())]), ["ETCD_PEER_KEY_FILE=/k"]);
         assert_eq!(EtcdFlags::default().data_dir(), "default.etcd");
+    }
+
+    #[test]
+    fn relative_paths_are_resolved_as_etcd_resolves_them() {
+        let arguments = ["--wal-dir=log", "--auth-token=jwt,pub-key=/keys/jwt.pub,priv-key=jwt.key,ttl=5m"];
+        let mut flags = EtcdFlags::of_process(&arguments.map(str::to_owned), &[]);
+        flags.resolve_paths(Path::new("/srv"));
+
+        let expected = [
+            ("auth-token", "jwt,pub-key=/keys/jwt.pub,priv-key=/srv/jwt.key,ttl=5m"),
+            ("data-dir", "/srv/default.etcd"),
+            ("wal-dir", "/srv/log"),
+        ];
+        assert_eq!(flags.iter().collect::<Vec<_>>(), expected);
     }
 }

@@ -1,5 +1,6 @@
 //! Checks that a cluster can spare one member for a restart, and that its members will work with an adopted member.
 
+use quorate_base::shell::quote;
 use quorate_base::version::EtcdVersion;
 use serde::{Deserialize, Serialize};
 
@@ -44,8 +45,8 @@ impl ObservedMember {
     }
 }
 
-/// Checks the members, and returns their minor version.
-pub fn check(members: &[ObservedMember]) -> Result<EtcdVersion, AdoptionRefusal> {
+/// Checks the members, and returns their minor version. `own_id` is the member on this host.
+pub fn check(members: &[ObservedMember], own_id: &str) -> Result<EtcdVersion, AdoptionRefusal> {
     const AGAIN: &str = "run this command again";
 
     let mut minor = None;
@@ -57,11 +58,15 @@ pub fn check(members: &[ObservedMember]) -> Result<EtcdVersion, AdoptionRefusal>
         }
 
         let version = member.serving.as_ref().map_err(|why| {
-            let next = format!(
-                "start or repair that member, and {AGAIN}. If it is permanently lost, remove it: etcdctl member \
-                 remove {}",
-                member.listed.id
-            );
+            let next = if member.listed.id == own_id {
+                format!("leave etcd running. Check that this host can reach the member's client URLs, and {AGAIN}")
+            } else {
+                format!(
+                    "check that the member is running, and that this host can reach its client URLs. Then {AGAIN}. \
+                     Only if its host is permanently lost, remove it: etcdctl member remove {}",
+                    member.listed.id
+                )
+            };
             AdoptionRefusal::new(format!("{name} is not serving, or is lagging behind: {why}"), next)
         })?;
 
@@ -69,7 +74,9 @@ pub fn check(members: &[ObservedMember]) -> Result<EtcdVersion, AdoptionRefusal>
             let next = format!("fix its cause, and {AGAIN} after: etcdctl alarm disarm");
             return Err(AdoptionRefusal::new(format!("the cluster has the alarm {alarm}"), next));
         }
-        if let Some(why) = &member.peer_failure {
+        if let Some(why) = &member.peer_failure
+            && members.len() > 1
+        {
             let next =
                 format!("check that every member has the same peer-trusted-ca-file and is reachable, and {AGAIN}");
             return Err(AdoptionRefusal::new(format!("{name} does not accept quorate as a peer: {why}"), next));
@@ -171,6 +178,23 @@ pub fn check_stop(members: usize, down: &[&str]) -> Result<Option<&'static str>,
     Err(AdoptionRefusal::new(why, "leave this server running. Start the members that are down, and try again"))
 }
 
+/// Warns about the systemd `units` that stop together with the previous service, whose unit is `etcd_unit`.
+#[must_use]
+pub fn dependents_warning(etcd_unit: &str, units: &[String]) -> Option<AdoptionWarning> {
+    let first = units.first()?;
+    let names = listed(&units.iter().map(String::as_str).collect::<Vec<_>>());
+
+    // A drop-in file cannot remove a dependency (systemd.unit(5), "Overriding vendor settings").
+    let message = format!(
+        "stopping or restarting {etcd_unit} does the same to {names}, which cannot start without it. First remove \
+         {etcd_unit}.service from Requires=, Requisite=, BindsTo= and PartOf= in each unit and its drop-in files, and \
+         add After=quorate-server.service. That needs no restart. To find those files: systemctl cat {}. Afterwards, \
+         run: systemctl daemon-reload",
+        quote(first)
+    );
+    Some(AdoptionWarning::new(WarningKind::ServicesStop, message))
+}
+
 /// Describes what clients notice while one of `members` members restarts.
 #[must_use]
 pub fn restart_warning(members: usize, service: &EtcdService) -> AdoptionWarning {
@@ -209,7 +233,7 @@ mod tests {
 
     #[test]
     fn every_member_must_be_a_serving_voter() {
-        assert_eq!(check(&members()), Ok(EtcdVersion::new(3, 5, 0)));
+        assert_eq!(check(&members(), ""), Ok(EtcdVersion::new(3, 5, 0)));
         let cases: [(Change, &str); 5] = [
             (|member| member.listed.is_learner = true, "node3"),
             (|member| member.serving = Err("timed out".into()), "etcdctl member remove 3"),
@@ -220,7 +244,7 @@ mod tests {
         for (change, fact) in cases {
             let mut members = members();
             change(&mut members[2]);
-            let refusal = check(&members).unwrap_err();
+            let refusal = check(&members, "").unwrap_err();
             assert!(format!("{refusal:?}").contains(fact), "{refusal:?}");
         }
     }
@@ -281,5 +305,15 @@ mod tests {
         assert!(!check_peer_certificates(&members, "1").unwrap_err().why.contains("node2"));
         members[2].listed.peer_urls = vec!["https://10.0.0.3:2380".into()];
         assert_eq!(check_peer_certificates(&members, "1"), Ok(()));
+    }
+
+    #[test]
+    fn only_the_member_of_another_host_may_be_removed() {
+        let mut members = members();
+        members[0].serving = Err("connection refused".into());
+
+        let advises_removal =
+            |own: usize| check(&members, &members[own].listed.id).unwrap_err().next.contains("remove");
+        assert_eq!([advises_removal(0), advises_removal(1)], [false, true]);
     }
 }

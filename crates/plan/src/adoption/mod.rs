@@ -1,12 +1,19 @@
 //! Decides whether quorate can take over a member of a plain etcd cluster, and whether it can give the member back.
 //!
-//! [`flags`] reads how the etcd was started, [`settings`] derives the options with which its clients notice no
-//! difference, and [`members`] checks the cluster. [`record`] has the state of one host. There is no coordinator.
+//! [`flags`] reads how the etcd was started, and [`unsupported`] refuses what quorate cannot reproduce. [`settings`]
+//! derives the options with which its clients notice no difference: `addresses` chooses where the member listens, and
+//! `urls` compares that with every URL that it has now. [`members`] and [`ciphers`] check the cluster. [`record`] has
+//! the state of one host. There is no coordinator.
 
+mod addresses;
+pub mod ciphers;
+pub mod facts;
 pub mod flags;
 pub mod members;
 pub mod record;
 pub mod settings;
+pub mod unsupported;
+mod urls;
 
 use quorate_base::error::{diagnostic, verbatim};
 use quorate_base::shell::quote;
@@ -71,6 +78,12 @@ pub enum WarningKind {
     AccessGained,
     /// An address or an API is no longer served.
     NotServed,
+    /// The member list gets another URL for this member.
+    UrlChanged,
+    /// systemd stops other services together with the previous service.
+    ServicesStop,
+    /// etcd could not be started with its new settings beforehand.
+    NotRehearsed,
     /// Removing the previous service could delete quorate's data.
     DataAtRisk,
     /// quorate runs the previous service's executable.

@@ -168,8 +168,10 @@ impl AdoptionRecord {
             return Err(refuse("the cluster's CAs have been replaced".into()));
         }
 
+        // Nobody uses the peer URL of a cluster's only member.
+        let peer_url = if facts.members > 1 { facts.peer_url.as_deref() } else { None };
         let authority = |url: &str| url.split_once("://").map(|(_, rest)| rest.replace("localhost:", "127.0.0.1:"));
-        if let Some(now) = facts.peer_url.as_deref().filter(|now| authority(now) != authority(&self.peer_url)) {
+        if let Some(now) = peer_url.filter(|now| authority(now) != authority(&self.peer_url)) {
             return Err(refuse(format!("its peer URL has changed from {} to {now}", self.peer_url)));
         }
 
@@ -246,6 +248,8 @@ mod tests {
         };
         assert_eq!(record.check_undo(&usual), Ok(rejoined));
         assert!(AdoptionRecord { has_peer_certificate: false, ..record.clone() }.check_undo(&usual).is_err());
+        let moved_alone = UndoFacts { peer_url: Some("https://10.0.0.9:2380".into()), members: 1, ..usual.clone() };
+        assert!(record.check_undo(&moved_alone).is_ok());
         assert_eq!([record.exceeded_quota(999), record.exceeded_quota(1000)], [None, Some(1000)]);
         let cases: [(Change, bool); 8] = [
             (|facts| facts.members = 2, true),

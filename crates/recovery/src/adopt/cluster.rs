@@ -15,13 +15,12 @@ use quorate_etcd::keys::{SERVER_KEY_PREFIX, UNMANAGED_KEY_PREFIX};
 use quorate_etcd::peer;
 use quorate_plan::adoption::AdoptionRefusal;
 use quorate_plan::adoption::members::{MemberHash, ObservedMember, UnmanagedMark, check_turn};
-use quorate_plan::adoption::settings::client_urls;
 use quorate_plan::cluster_record::ServerRecord;
 use quorate_plan::membership::{ListedMember, member_number};
 
+use crate::adopt::network::{parse_urls, register_listeners};
 use crate::adopt::process::RunningEtcd;
 
-const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects to the cluster of `running` with `given`, or else with that etcd's own URLs and certificate.
@@ -29,15 +28,14 @@ pub(super) async fn connect(
     running: &RunningEtcd,
     given: &ExternalEtcdConfig,
 ) -> Result<(ExternalEtcd, ExternalSource), AppError> {
+    let advertised = running.flags.list("advertise-client-urls", "");
+    let advertised: Vec<EtcdUrl> = advertised.filter_map(|url| EtcdUrl::parse(url, false).ok()).collect();
+    register_listeners(&advertised, &running.flags.client_urls());
+
     let mut config = given.clone();
     if config.endpoints.is_empty() {
-        let advertised = running.flags.list("advertise-client-urls", "");
-        config.endpoints = advertised.filter_map(|url| EtcdUrl::parse(url, false).ok()).collect();
-        let reachable = |url: EtcdUrl| match url.host.as_str() {
-            "0.0.0.0" | "::" => EtcdUrl { host: "127.0.0.1".into(), ..url },
-            _ => url,
-        };
-        config.endpoints.extend(client_urls(&running.flags)?.into_iter().map(reachable));
+        config.endpoints = advertised;
+        config.endpoints.extend(running.local_client_urls());
     }
 
     let first = |keys: &[&str]| keys.iter().find_map(|key| running.file(key));
@@ -71,10 +69,6 @@ pub(super) async fn first_serving(etcd: &ExternalEtcd, urls: &[EtcdUrl]) -> Resu
     Err(most_useful(failures))
 }
 
-pub(super) fn parse_urls(urls: &[String]) -> Vec<EtcdUrl> {
-    urls.iter().filter_map(|url| EtcdUrl::parse(url, true).ok()).collect()
-}
-
 /// Asks the peer port of `server` for its current client URLs. Only a member whose peers use plain HTTP answers.
 pub(super) async fn published_client_urls(etcd: &ExternalEtcd, server: &ServerRecord) -> Vec<EtcdUrl> {
     let ask = async {
@@ -84,12 +78,6 @@ pub(super) async fn published_client_urls(etcd: &ExternalEtcd, server: &ServerRe
         serde_json::from_value::<Vec<String>>(own["clientURLs"].clone()).ok()
     };
     parse_urls(&ask.await.unwrap_or_default())
-}
-
-/// Returns the addresses of a DNS name, or none if it cannot be resolved.
-pub async fn resolve(host: &str) -> Vec<std::net::IpAddr> {
-    let found = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((host, 0))).await;
-    found.into_iter().flatten().flatten().map(|address| address.ip()).collect()
 }
 
 /// Queries every member as an adopted member would, with the certificates in `trial`. `launcher` uses them too.

@@ -9,7 +9,7 @@ use quorate_config::{ClientUrl, Config, EtcdConfig, RawOptions, ResolvedOptions,
 use quorate_etcd::binary::{self, BinaryError, InstalledEtcd};
 use quorate_pki::strength::PasswordStrength;
 use quorate_plan::adoption::settings::KeptSetting;
-use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, WarningKind};
+use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind};
 use quorate_plan::client_access::ClientAccess;
 
 use crate::adopt::process::RunningEtcd;
@@ -29,7 +29,7 @@ pub(super) fn complete(
 ) -> Result<(Vec<String>, Config), AppError> {
     let (config, resolved) = base;
     refuse(&adopted::lines(settings.iter().filter(|one| adopted::is_contradicted(one, config, resolved))))?;
-    let lines = adopted::lines(settings.iter().filter(|one| !adopted::is_in_effect(one, config)));
+    let lines = adopted::lines(settings.iter().filter(|one| adopted::is_needed(one, config, resolved)));
     let (config, _) = load(given, &lines)?;
     // A flag, a variable or a later file overrides the drop-in file.
     require_in_effect(settings, &config)?;
@@ -58,6 +58,14 @@ pub(super) async fn find_etcd(
     running: &RunningEtcd,
     version: EtcdVersion,
 ) -> Result<(InstalledEtcd, Option<KeptSetting>), AppError> {
+    if version < EtcdVersion::OLDEST {
+        let oldest = EtcdVersion::OLDEST.minor_text();
+        let why = format!("the cluster runs etcd {version}, but quorate needs etcd {oldest} or later");
+        let next =
+            format!("upgrade the cluster to etcd {oldest}, and run this command again. Otherwise, {USE_SNAPSHOT}");
+        return Err(AdoptionRefusal::new(why, next).into());
+    }
+
     let find = async |binary| {
         let etcd = EtcdConfig { binary, args: Vec::new(), ..config.etcd.clone() };
         let data = config.data();

@@ -1,40 +1,37 @@
 //! Checks everything that could prevent an adoption, while the previous service is still serving. It changes neither
 //! the cluster nor the data directory.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use futures_util::future::BoxFuture;
 use quorate_base::datadir::DataDir;
 use quorate_base::datastore_endpoint::EtcdUrl;
-use quorate_base::durable::{self, PendingDir};
+use quorate_base::durable::PendingDir;
 use quorate_base::error::{AppError, diagnostic};
-use quorate_base::host;
 use quorate_base::version::EtcdVersion;
 use quorate_config::external::ExternalEtcdConfig;
 use quorate_config::{Config, RawOptions, adopted, reserved_flag_hint};
 use quorate_etcd::binary::{self, InstalledEtcd};
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::external::ExternalEtcd;
-use quorate_etcd::rehearsal;
-use quorate_pki::import::{certificate_names, write_trial_certificates};
+use quorate_pki::import::certificate_names;
 use quorate_pki::{CaBundle, CaKeyPair};
+use quorate_plan::adoption::facts::MemberFacts;
 use quorate_plan::adoption::members::{self, ObservedMember};
 use quorate_plan::adoption::record::{AdoptionState, DataPlace, EtcdService, can_be_given_back};
-use quorate_plan::adoption::settings::{self, KeptMember, KeptSetting, MemberFacts};
-use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind};
+use quorate_plan::adoption::settings::{self, KeptMember, KeptSetting};
+use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind, ciphers, unsupported};
 use quorate_plan::membership::ListedMember;
 use serde::Serialize;
 
+use crate::adopt::network::{self, MemberNetwork};
 use crate::adopt::process::RunningEtcd;
 use crate::adopt::trust::CaOrigin;
-use crate::adopt::{cluster, data, options, trust};
+use crate::adopt::{cluster, data, dependents, options, rehearsal, trust};
 
 /// The files in etcd's data directory with which a plain etcd connects to adopted members, and the flag for each.
 pub(super) const PEER_FILES: [(&str, &str); 3] =
     [("peer-cert-file", "peer.crt"), ("peer-key-file", "peer.key"), ("peer-trusted-ca-file", "peer-ca.crt")];
-
-const TRIAL_DIR_LABEL: &str = "quorate-adopt";
 
 /// What the operator has given to `quorate adopt`.
 #[derive(Debug)]
@@ -53,6 +50,8 @@ pub struct AdoptionPlan {
     pub member: String,
     pub pid: i32,
     pub service: EtcdService,
+    /// The systemd units that stop together with `service`.
+    pub dependent_units: Vec<String>,
     /// The other members that quorate already runs.
     pub adopted: Vec<String>,
     /// The other members that quorate does not run.
@@ -105,10 +104,11 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         let data = base.0.data();
         check_server(config, &data)?;
         let password = quorate_pki::token::password_in(config.token.as_ref().ok_or(NoToken)?)?;
-        let running = RunningEtcd::find(config, base.1.is_set(&quorate_config::options::NODE_IP))?;
-        settings::check_flags(&running.flags)?;
+
+        let is_ip_chosen = base.1.is_set(&quorate_config::options::NODE_IP);
+        let running = RunningEtcd::find(config, is_ip_chosen)?;
         check_no_other_cluster(&data, &running)?;
-        settings::check_data_dir(&running.data_dir)?;
+        unsupported::check_data_dir(&running.data_dir)?;
         running.require_same_file_system(&data)?;
 
         let (etcd, mut source) = cluster::connect(&running, &request.access).await?;
@@ -117,11 +117,15 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         let own = listed.iter().find(|member| member.id == running.identity.member_id).cloned();
         let own =
             own.ok_or_else(|| AdoptionRefusal::new("this host's etcd has been removed from its cluster", "stop it"))?;
-        let (bundle, cas) = trust::find(&running, &mut source.client, &data, &password, &request.ca_keys).await?;
-        let is_auth_enabled = source.client.is_auth_enabled().await?;
+
         let version = source.status.report.version.parse().unwrap_or(EtcdVersion::OLDEST);
         let (program, program_setting) = options::find_etcd(config, &running, version).await?;
-        let mut kept = keep_member(config, &running, &own, &listed, &program, is_auth_enabled).await?;
+        let (bundle, cas) = trust::find(&running, &mut source.client, &data, &password, &request.ca_keys).await?;
+        let is_auth_enabled = source.client.is_auth_enabled().await?;
+
+        // Work out the configuration.
+        let facts = member_facts(config, is_ip_chosen, &running, &own, &listed, is_auth_enabled).await?;
+        let mut kept = keep_member(&running, facts, &program).await?;
         if let Some(KeptSetting { value, .. }) = &program_setting {
             let message = format!("quorate will run {value}, so keep etcd's package installed until you upgrade etcd");
             kept.warnings.push(AdoptionWarning::new(WarningKind::PackageNeeded, message));
@@ -129,6 +133,7 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
         kept.settings.extend(program_setting);
         let (config_lines, config) = options::complete(&request.given, &base, &kept.settings)?;
         trust::check(&bundle, &config)?;
+
         kept.warnings.extend(options::check_access(&config, &kept.settings, is_auth_enabled)?);
         kept.warnings.push(members::restart_warning(listed.len(), &running.service()));
         kept.warnings.extend(options::weak_token_warning(&password, &running));
@@ -138,19 +143,31 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
             kept.warnings.push(AdoptionWarning::new(WarningKind::NoUndo, message));
         }
         kept.warnings.extend(trust::warnings(&bundle));
-        check_etcd_starts(&config, &program).await?;
+        kept.warnings.extend(rehearsal::check_start(&config, &bundle, &program).await?);
 
-        let trial = create_trial_dir(&config, &bundle)?;
+        let mut dependent_units = Vec::new();
+        if let EtcdService::SystemdUnit(unit) = running.service() {
+            dependent_units = dependents::of_service(&unit).await;
+            kept.warnings.extend(members::dependents_warning(&unit, &dependent_units));
+        }
+
+        // Query the members as the server will. This host may be unable to reach its own advertised URLs.
+        network::register_listeners(&network::parse_urls(&own.peer_urls), &running.flags.peer_urls());
+        let trial = rehearsal::create_trial_dir(&config, &bundle)?;
         let trial_data = DataDir::new(trial.path());
         let launcher = ExternalEtcd::as_launcher(&trial_data, request.access.login.clone());
-        let mut members = cluster::observe(listed, &source.client, &launcher, &trial_data).await?;
-        members::check(&members)?;
+        let mut members =
+            cluster::observe(with_own_listeners(listed, &running), &source.client, &launcher, &trial_data).await?;
+
+        members::check(&members, &own.id)?;
+        ciphers::check_peers(&running.flags, &members, &own.id)?;
         cluster::wait_for_turn(&mut members, &own.id, &source.client).await?;
         members::check_node_name(&members, &own.id, &config.node_name)?;
         members::check_hashes(&cluster::hashes(&members, &launcher).await)?;
         if running.flags.is_on("enable-v2") {
             check_v2_is_empty(&etcd, &source.url).await?;
         }
+
         let has_peer_certificate = has_peer_certificate(&running, &bundle.peer)?;
         let obstacle = if has_peer_certificate || members.len() == 1 {
             members::check_peer_certificates(&members, &own.id).err()
@@ -168,6 +185,7 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
             member: own.name.clone(),
             pid: running.pid,
             service: running.service(),
+            dependent_units,
             adopted: others(true),
             unmanaged: others(false),
             etcd_version: own_version.unwrap_or(version),
@@ -196,16 +214,12 @@ pub fn plan(request: &AdoptRequest) -> BoxFuture<'_, Result<PlannedAdoption, App
     })
 }
 
-/// Returns a temporary data directory with the certificates that the checks connect with.
-fn create_trial_dir(config: &Config, bundle: &CaBundle) -> Result<PendingDir, AppError> {
-    // 0.6.0 left the CAs' keys there if it was interrupted.
-    let _ = durable::sweep_named(&host::temp_dir(), TRIAL_DIR_LABEL);
-
-    let dir = durable::create_pending_dir(&host::temp_dir().join(TRIAL_DIR_LABEL))?;
-    let data = DataDir::new(dir.path());
-    data.prepare()?;
-    write_trial_certificates(&data, bundle, &config.certificate_names())?;
-    Ok(dir)
+/// Puts the URLs on which the member on this host listens before its advertised URLs, which may be behind NAT.
+fn with_own_listeners(mut listed: Vec<ListedMember>, running: &RunningEtcd) -> Vec<ListedMember> {
+    for own in listed.iter_mut().filter(|member| member.id == running.identity.member_id) {
+        own.client_urls.splice(..0, running.local_client_urls().iter().map(ToString::to_string));
+    }
+    listed
 }
 
 /// Checks that the server is meant to run etcd, and has no data of its own.
@@ -238,19 +252,39 @@ fn has_other_data(data: &DataDir) -> AdoptionRefusal {
     AdoptionRefusal::new(why, "stop that server and move the directory aside, or set another data-dir")
 }
 
-async fn keep_member(
+async fn member_facts(
     config: &Config,
+    is_ip_chosen: bool,
     running: &RunningEtcd,
     own: &ListedMember,
     listed: &[ListedMember],
-    etcd: &InstalledEtcd,
     is_auth_enabled: bool,
-) -> Result<KeptMember, AppError> {
-    let mut addresses = BTreeMap::new();
-    for EtcdUrl { host, .. } in cluster::parse_urls(&[own.peer_urls.as_slice(), &own.client_urls].concat()) {
-        addresses.insert(host.clone(), cluster::resolve(&host).await);
-    }
+) -> Result<MemberFacts, AppError> {
+    let MemberNetwork { resolved, foreign_addresses, connected_addresses, source_addresses } =
+        MemberNetwork::observe(&running.flags, own, listed).await;
+    let certificates = [running.read("cert-file")?, running.read("peer-cert-file")?];
 
+    Ok(MemberFacts {
+        listed: own.clone(),
+        resolved,
+        foreign_addresses,
+        connected_addresses,
+        source_addresses,
+        certificate_names: certificates.iter().flat_map(|pem| certificate_names(pem)).collect(),
+        is_auth_enabled,
+        has_other_members: listed.len() > 1,
+        configured_ip: config.node_ip(),
+        is_ip_chosen,
+        configured_port: config.etcd.client_port,
+        configured_metrics_port: config.etcd.metrics_port,
+    })
+}
+
+async fn keep_member(
+    running: &RunningEtcd,
+    mut facts: MemberFacts,
+    etcd: &InstalledEtcd,
+) -> Result<KeptMember, AppError> {
     // etcd ignores unknown variables and unknown keys in its file, but rejects unknown flags.
     let mut passed_on = Vec::new();
     for (key, value) in running.flags.iter().filter(|(key, _)| reserved_flag_hint(key).is_none()) {
@@ -259,33 +293,9 @@ async fn keep_member(
         }
     }
 
-    let mut certificate_names: Vec<String> = [running.read("cert-file")?, running.read("peer-cert-file")?]
-        .iter()
-        .flat_map(|pem| certificate_names(pem))
-        .collect();
-    for url in listed.iter().filter(|other| other.id != own.id).flat_map(|other| cluster::parse_urls(&other.peer_urls))
-    {
-        let sources = cluster::resolve(&url.host).await.into_iter().filter_map(host::source_address);
-        certificate_names.extend(sources.map(|address| address.to_string()));
-    }
-
-    let facts = MemberFacts {
-        listed: own.clone(),
-        addresses,
-        certificate_names,
-        has_other_members: listed.len() > 1,
-        is_auth_enabled,
-        configured_ip: config.node_ip(),
-        configured_port: config.etcd.client_port,
-    };
+    // No client can have used a name that is neither a DNS name nor an address.
+    facts.certificate_names.retain(|name| adopted::is_certificate_name(name));
     Ok(settings::keep(&running.flags, &facts, |key| passed_on.contains(&key))?)
-}
-
-/// Starts `etcd` briefly on empty data, with the flags that it will get.
-async fn check_etcd_starts(config: &Config, etcd: &InstalledEtcd) -> Result<(), AppError> {
-    binary::check_arguments(&etcd.program, etcd.version, &config.etcd.args, config.etcd.user.as_ref()).await?;
-    // etcd knows every flag by now, so a rehearsal that cannot be run is no reason to refuse.
-    Ok(rehearsal::check_start(config, &config.data(), etcd).await.unwrap_or(Ok(()))?)
 }
 
 async fn check_v2_is_empty(etcd: &ExternalEtcd, url: &EtcdUrl) -> Result<(), AdoptionRefusal> {
@@ -303,7 +313,7 @@ async fn check_v2_is_empty(etcd: &ExternalEtcd, url: &EtcdUrl) -> Result<(), Ado
 }
 
 fn has_peer_certificate(running: &RunningEtcd, ca: &CaKeyPair) -> Result<bool, AppError> {
-    if settings::peer_urls(&running.flags)?.iter().any(|url| url.is_tls) {
+    if running.flags.peer_urls().iter().any(|url| url.is_tls) {
         return Ok(true);
     }
     let is_set = PEER_FILES.iter().all(|(flag, _)| running.flags.get(flag).is_some());

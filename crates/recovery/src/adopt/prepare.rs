@@ -23,7 +23,6 @@ use quorate_pki::{PEER_CA, PkiError, SERVER_CA};
 use quorate_plan::adoption::AdoptionRefusal;
 use quorate_plan::adoption::members::{ObservedMember, UnmanagedMark};
 use quorate_plan::adoption::record::{AdoptionRecord, AdoptionState, VERSION};
-use quorate_plan::adoption::settings::peer_urls;
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
 use quorate_plan::history::served::ServedTimelines;
 use quorate_plan::snapshot_name::NamePrefix;
@@ -32,7 +31,7 @@ use quorate_snapshot::save::request::SaveRequest;
 
 use crate::adopt::planning::{PEER_FILES, PlannedAdoption, check_server};
 use crate::adopt::trust::CaOrigin;
-use crate::adopt::{cluster, data, trust};
+use crate::adopt::{cluster, data, network, trust};
 use crate::data_lock::lock_data;
 
 /// Returns the hashes of the server CA and the peer CA.
@@ -60,7 +59,7 @@ impl PlannedAdoption {
             let own =
                 own.ok_or_else(|| AdoptionRefusal::new("the member has left the cluster", "run this command again"))?;
             let mut source =
-                cluster::first_serving(&self.launcher, &cluster::parse_urls(&own.listed.client_urls)).await?;
+                cluster::first_serving(&self.launcher, &network::parse_urls(&own.listed.client_urls)).await?;
             let mut writer = self.launcher.writer(&source.url).await?;
 
             trust::install(config, data, &self.bundle)?;
@@ -143,7 +142,7 @@ impl PlannedAdoption {
 
     fn adoption_record(&self, data: &DataDir, own: &ObservedMember) -> Result<AdoptionRecord, AppError> {
         // After an undo, the only member of a cluster may still be registered with TLS although it listens without.
-        let scheme = if peer_urls(&self.running.flags)?.iter().any(|url| url.is_tls) { "https://" } else { "http://" };
+        let scheme = if self.running.flags.peer_urls().iter().any(|url| url.is_tls) { "https://" } else { "http://" };
         let registered = own.listed.peer_urls.first().and_then(|url| url.split_once("://")).unwrap_or_default().1;
         Ok(AdoptionRecord {
             version: VERSION,

@@ -6,14 +6,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_base::datadir::DataDir;
-use quorate_base::durable::{DirHandle, PathContext as _};
+use quorate_base::datastore_endpoint::EtcdUrl;
+use quorate_base::durable::{DirError, DirHandle, PathContext as _};
 use quorate_base::error::AppError;
 use quorate_base::host::{self, files::file_id};
+use quorate_base::shell::quote_path;
 use quorate_config::Config;
 use quorate_etcd::data_state::log_identity_of;
 use quorate_plan::adoption::flags::{EtcdFlags, FlagSource};
 use quorate_plan::adoption::record::EtcdService;
-use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind};
+use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind, unsupported};
 use quorate_plan::cluster_record::MemberIdentity;
 
 use crate::adopt::data;
@@ -52,7 +54,7 @@ fn require_loaded(pid: i32, path: &str) -> Result<(), AdoptionRefusal> {
     let modified = std::fs::metadata(seen_from(pid, path)).and_then(|found| found.modified()).ok();
     if modified.zip(host::process_start(pid)).is_some_and(|(modified, started)| modified > started + START_TOLERANCE) {
         let why = format!("{path} has changed since etcd started, so etcd's settings are unknown");
-        return Err(AdoptionRefusal::new(why, "restart etcd, and run this command again"));
+        return Err(AdoptionRefusal::new(why, "check the changes, restart etcd, and run this command again"));
     }
     Ok(())
 }
@@ -63,10 +65,14 @@ impl RunningEtcd {
         let own = SocketAddr::new(config.node_ip(), config.etcd.peer_port);
         let port = config.etcd.peer_port;
         let anywhere = || if is_address_set { None } else { host::listener_on((Ipv4Addr::UNSPECIFIED, port).into()) };
-        let Some(pid) = host::listener_on(own).or_else(anywhere) else {
+        // The only member of a cluster often has the default peer URL.
+        let on_loopback = || host::listener_on(SocketAddr::new(host::loopback_for(Ipv4Addr::LOCALHOST.into()), port));
+        let Some(pid) = host::listener_on(own).or_else(anywhere).or_else(on_loopback) else {
             let place = if is_address_set { own.to_string() } else { format!("port {port}") };
-            let next = "start etcd, and run this command as root on its host. If etcd has another peer URL, set node-ip \
-                        and etcd-peer-port to match it";
+            let next = format!(
+                "run this command as root on etcd's host, while etcd is running. If etcd has another peer URL, set \
+                 node-ip and etcd-peer-port to match it. If it runs in a container with its own network, {USE_SNAPSHOT}"
+            );
             return Err(AdoptionRefusal::new(format!("no etcd is listening for peers on {place}"), next).into());
         };
 
@@ -80,6 +86,10 @@ impl RunningEtcd {
             flags = EtcdFlags::of_file(&path, values.map_err(unreadable)?);
         }
 
+        if let Ok(working_dir) = std::fs::read_link(format!("/proc/{pid}/cwd")) {
+            flags.resolve_paths(&working_dir);
+        }
+
         let dir = flags.data_dir();
         let process = host::describe_process(pid);
         let is_etcd = host::program_name(pid).is_some_and(|name| name.starts_with("etcd"));
@@ -88,19 +98,23 @@ impl RunningEtcd {
             return Err(AdoptionRefusal::new(why, USE_SNAPSHOT).into());
         }
 
+        // The flags come before the data, because `wal-dir` changes where the data is.
+        unsupported::check_flags(&flags)?;
+
         let Some(data_dir) = on_host(pid, &dir) else {
             let why = format!("the data of {process} is in a volume that this host does not have at {dir}");
             let next = format!("mount the data at the same path in the container. For a StatefulSet, {USE_SNAPSHOT}");
             return Err(AdoptionRefusal::new(why, next).into());
         };
 
-        let member = data::open_member(&DirHandle::open_untrusted(&data_dir)?)?;
+        let member = data::open_member(&open_data_dir(&data_dir)?)?;
         let identity = match member.as_ref().and_then(log_identity_of) {
             Some(identity) if is_one_tree(&data_dir) => identity,
             _ => {
                 let member_dir = data_dir.join("member");
                 let why = format!("{} is not a plain directory with both snap and wal", member_dir.display());
-                let next = "move the database and the write-ahead log into that directory, without links or mounts";
+                let next = "stop etcd, and move snap and wal into that directory, in place of any links or mounts. \
+                            Start etcd only once both are complete, and belong to its user. Then run this command again";
                 return Err(AdoptionRefusal::new(why, next).into());
             }
         };
@@ -108,6 +122,15 @@ impl RunningEtcd {
         let database = data_dir.join("member/snap/db");
         let owner = std::fs::metadata(&database).on("stat", &database)?;
         Ok(Self { pid, flags, identity, data_dir, uid: owner.uid(), gid: owner.gid() })
+    }
+
+    /// Returns the URLs at which this host reaches the client listeners.
+    pub(super) fn local_client_urls(&self) -> Vec<EtcdUrl> {
+        let reachable = |url: EtcdUrl| match url.host.as_str() {
+            "0.0.0.0" | "::" => EtcdUrl { host: "127.0.0.1".into(), ..url },
+            _ => url,
+        };
+        self.flags.client_urls().into_iter().map(reachable).collect()
     }
 
     /// Returns the path at which this process finds the file in the flag `key`.
@@ -172,6 +195,25 @@ impl RunningEtcd {
         )
         .with_lines(&[format!("data-dir: {}", mount.join("quorate").display())]))
     }
+}
+
+/// Opens etcd's data directory, whose path has no links.
+fn open_data_dir(dir: &Path) -> Result<DirHandle, AppError> {
+    let failure = match DirHandle::open_untrusted(dir) {
+        Ok(opened) => return Ok(opened),
+        Err(failure) => failure,
+    };
+    let DirError::LedAway { owner, .. } = failure else { return Err(failure.into()) };
+
+    // This happens if root runs etcd below the directory of etcd's package.
+    let is_theirs = |parent: &&Path| std::fs::metadata(parent).is_ok_and(|found| found.uid() == owner);
+    let Some(parent) = dir.ancestors().skip(1).find(is_theirs) else { return Err(failure.into()) };
+    let why = format!("user {owner} could replace {}, because that user owns {}", dir.display(), parent.display());
+    let next = format!(
+        "leave etcd running. If no other service needs that directory, give it to root: chown root {}",
+        quote_path(parent)
+    );
+    Err(AdoptionRefusal::new(why, next).into())
 }
 
 /// Checks that one rename moves all of the data in `dir`.

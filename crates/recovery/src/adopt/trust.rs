@@ -16,7 +16,6 @@ use quorate_pki::bootstrap::{BOOTSTRAP_KEY_PREFIX, BootstrapRecord, RecordKey};
 use quorate_pki::import::{MAX_CERTIFICATES, certificate_count};
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::{CaBundle, CaKeyPair, CaSource, EtcdState, PEER_CA, SERVER_CA, trust_report};
-use quorate_plan::adoption::settings::{client_urls, peer_urls};
 use quorate_plan::adoption::{AdoptionRefusal, AdoptionWarning, USE_SNAPSHOT, WarningKind};
 use serde::Serialize;
 
@@ -59,8 +58,8 @@ fn ports_of(running: &RunningEtcd) -> Result<[PortTrust; 2], AppError> {
         Ok::<_, AppError>(PortTrust { authority, flag, trusted: running.read(flag)?, served })
     };
     Ok([
-        port(SERVER_CA, "trusted-ca-file", "cert-file", client_urls(&running.flags)?)?,
-        port(PEER_CA, "peer-trusted-ca-file", "peer-cert-file", peer_urls(&running.flags)?)?,
+        port(SERVER_CA, "trusted-ca-file", "cert-file", running.flags.client_urls())?,
+        port(PEER_CA, "peer-trusted-ca-file", "peer-cert-file", running.flags.peer_urls())?,
     ])
 }
 
@@ -135,7 +134,7 @@ fn import(
         };
         let next = format!(
             "add --ca-key {key}, once for each CA. If the key's certificate is not in {}, put the certificate into the \
-             same file. Without the key, {USE_SNAPSHOT}",
+             same file. If you do not have the key, follow \"Without the CA's key\" in docs/migrate/etcd.md",
             port.flag
         );
         AdoptionRefusal::new(why, next).into()

@@ -24,7 +24,7 @@ use quorate_plan::membership::member_number;
 use serde::Serialize;
 
 use crate::adopt::prepare::authority_hashes;
-use crate::adopt::{cluster, data};
+use crate::adopt::{cluster, data, network};
 use crate::data_lock::lock_data;
 use crate::offline::is_restore_unfinished;
 
@@ -152,7 +152,7 @@ impl PlannedUndo {
         for server in others {
             // A member that has just been given back has other client URLs than this server last saw.
             let mut urls = if is_plain { cluster::published_client_urls(&etcd, server).await } else { Vec::new() };
-            urls.extend(cluster::parse_urls(&server.client_urls));
+            urls.extend(network::parse_urls(&server.client_urls));
             match cluster::first_serving(&etcd, &urls).await {
                 Ok(source) if source.status.report.cluster_id == *cluster_id => serving = Some(source.url),
                 Err(denied @ ExternalError::Denied { .. }) => denial = Some(denied),
@@ -168,11 +168,14 @@ impl PlannedUndo {
         match (serving, denial) {
             (Some(url), _) => self.others = Some((etcd, url)),
             (None, Some(denied)) => return Err(denied.into()),
-            _ if servers.len() <= 1 => self.plan.warnings.extend((is_plain && self.plan.moves_data).then(|| {
-                format!(
-                    "once etcd is running, correct its peer URL: etcdctl member update {member_id} --peer-urls={url}"
-                )
-            })),
+            _ if servers.len() <= 1 => {
+                let has_changed = is_plain || servers.iter().any(|own| !own.peer_urls.contains(url));
+                if has_changed && self.plan.moves_data {
+                    self.plan.warnings.push(format!(
+                        "once etcd is running, correct its peer URL: etcdctl member update {member_id} --peer-urls={url}"
+                    ));
+                }
+            }
             _ if is_plain && self.plan.moves_data => {
                 let why = format!("the other members have no quorum, so the peer URL cannot be changed back to {url}");
                 let next = "start quorate here again, so that the cluster has a quorum. Repair the other members \

@@ -261,6 +261,7 @@ async fn run_once(
     };
 
     let config = start::with_kept_host(config, prepared.start.kept_host.as_ref());
+    config.register_own_listeners();
     startup_log::log_start(&prepared.start);
     let AssembledServer { mut launcher, launch } = assemble::assemble(config, reloader, prepared)?;
     let password = launcher.state.context.token.password();

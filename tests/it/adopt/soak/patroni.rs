@@ -12,6 +12,7 @@ use crate::install::machine::Machine;
 use crate::kit::{Network, Ran, TOKEN, copy_dir, eventually_or, skip, target};
 
 const ETCD_DATA: &str = "/var/lib/etcd/default/member";
+const PATRONI_DROP_IN: &str = "/etc/systemd/system/patroni.service.d/etcd.conf";
 const QUORATE_DATA: &str = "/var/lib/quorate/server/db/etcd/member";
 
 /// Returns the indented blocks in a section of the manual's page, as lists of lines.
@@ -74,6 +75,8 @@ postgresql:
   pg_hba: [local all all peer, host replication replicator 10.77.0.0/24 md5]"
     );
     append("/etc/patroni/config.yml", &patroni);
+    machine.write(PATRONI_DROP_IN, "[Unit]\nRequires=etcd.service\nAfter=etcd.service\n");
+    machine.must("systemctl daemon-reload");
     machine.must(&format!("umask 077 && echo {TOKEN} >/etc/quorate/token"));
     append("/etc/quorate/config.yaml", &manual_blocks("Adopt a cluster")[0].join("\n"));
 }
@@ -157,10 +160,16 @@ fn add_peer_certificate(machine: &Machine, is_last: bool) {
     let settings: Vec<&str> =
         refusal.out.lines().map(str::trim).filter(|line| line.starts_with("ETCD_PEER_")).collect();
     assert_eq!((refusal.code, settings.len()), (Some(4), 3), "{refusal:?}");
+
+    // Even a restart of etcd would restart Patroni, so the first plan must name it.
+    assert!(refusal.out.contains("patroni.service"), "{refusal:?}");
+    let edit = "s/^Requires=etcd.service/After=quorate-server.service/";
+    machine.must(&format!("sed -i '{edit}' {PATRONI_DROP_IN} && systemctl daemon-reload"));
+
     machine.must(&format!("echo '{}' >>/etc/default/etcd && systemctl restart etcd", settings.join("\n")));
     let recorded = type_command(machine, "quorate adopt");
     assert_eq!(recorded.code, Some(if is_last { 0 } else { 4 }), "{recorded:?}");
-    assert!(recorded.out.contains("db3"), "{recorded:?}");
+    assert!(recorded.out.contains("db3") && !recorded.out.contains("patroni.service"), "{recorded:?}");
 }
 
 fn take_over(machine: &Machine) {
