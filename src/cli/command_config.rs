@@ -73,7 +73,6 @@ pub(super) fn configure_process(config: &Config) {
     repeat_flags(&config.invocation.common, &config.invocation.server_flags());
     quorate_snapshot::share::configure(config);
     host::set_temp_dir_fallback(config.data().db());
-    config.register_own_listeners();
 }
 
 /// Prints the warnings that explain why a command may use the wrong token, folder or directory. A command may load its

@@ -11,7 +11,7 @@ use quorate_base::datastore_endpoint;
 use quorate_base::datastore_endpoint::{ResolvedSettings, SharedDatabaseConfig};
 use quorate_base::host::{HostFacts, SystemUser};
 use quorate_base::secret::Secret;
-use quorate_base::text::duration;
+use quorate_base::text::{duration, escape_control};
 use quorate_plan::client_access::ClientAccess;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::initial_backup::InitialBackup;
@@ -197,6 +197,8 @@ pub(super) fn build(
         etcd_token,
     };
 
+    check_metrics_urls(&mut builder, host, &config);
+
     let has_data = checks::is_past_first_start(&config);
     external_options::apply(&mut builder, &mut config, has_data);
     config.snapshot.archive = archive_options::read(&mut builder, &config);
@@ -275,6 +277,31 @@ fn client_urls(builder: &mut OptionParser<'_>, host: &HostFacts) -> Vec<ClientUr
         }
     }
     urls
+}
+
+/// Checks that etcd can bind the URLs in `listen-metrics-urls`. A rehearsal cannot test that beside a running etcd.
+fn check_metrics_urls(builder: &mut OptionParser<'_>, host: &HostFacts, config: &Config) {
+    let spec = &options::ETCD_ARG;
+    let origin = builder.resolved.origin(spec);
+    let given = config.etcd.argument("listen-metrics-urls").unwrap_or_default();
+
+    for text in given.split(',').filter(|text| !text.is_empty()) {
+        let named = format!("`{}`: {} in listen-metrics-urls", spec.name, escape_control(text));
+        let Ok(url) = ClientUrl::parse(text, ClientAccess::Open) else {
+            builder.problem(origin.clone(), format!("{named} must be http://IP:PORT or https://IP:PORT"));
+            continue;
+        };
+        check_local_address(builder, host, spec, url.address.ip(), &origin, true);
+
+        // A plain URL may share the port of quorate's own metrics URLs.
+        let is_shared = |other: &OptionSpec| *other == options::ETCD_METRICS_PORT && !url.is_tls;
+        let port = url.address.port();
+        let taken_by = checks::ports_in_use(builder).find(|other| builder.port(other) == port && !is_shared(other));
+        let relayed = config.client_urls.iter().find(|other| other.conflicts_with(&url));
+        if let Some(name) = taken_by.map(|other| other.name).or(relayed.map(|other| other.access.option())) {
+            builder.problem(origin.clone(), format!("{named} has the same port as `{name}`; use different ports"));
+        }
+    }
 }
 
 /// Returns the dashboard's options, or `None` if it is disabled. The options are validated in either case.

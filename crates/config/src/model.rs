@@ -354,11 +354,15 @@ impl Config {
     }
 
     /// Returns the subject alternative names for the server and peer certificates, which are the node name, the node's
-    /// addresses, `advertise-host` and `tls-san`.
+    /// addresses, the addresses of its client URLs with TLS, `advertise-host` and `tls-san`.
     #[must_use]
     pub fn certificate_names(&self) -> SubjectAltNames {
-        let addresses: Vec<String> =
-            self.node_ips.iter().chain(&self.node_external_ips).map(ToString::to_string).collect();
+        let relayed = self.client_urls.iter().filter(|url| url.is_tls);
+        let relayed = relayed.map(|url| url.advertised_ip.unwrap_or(url.address.ip()));
+        let relayed = relayed.filter(|address| !address.is_unspecified() && !address.is_loopback());
+
+        let own = self.node_ips.iter().chain(&self.node_external_ips).copied();
+        let addresses: Vec<String> = own.chain(relayed).map(|address| address.to_string()).collect();
         let names =
             std::iter::once(&self.node_name).chain(&addresses).chain(&self.advertise_host).chain(&self.tls_sans);
         SubjectAltNames::new(names.map(String::as_str))

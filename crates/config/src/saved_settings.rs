@@ -123,7 +123,8 @@ fn is_client_url_option(name: &str) -> bool {
 }
 
 /// Returns the lines of configuration that serve the recorded URLs for clients without a certificate, for each kind of
-/// URL that is not among the `served` URLs. An address for which `is_local` is false is replaced with `node_ip`.
+/// URL that is not among the `served` URLs. An address for which `is_local` is false is replaced with `node_ip`, and
+/// is named in a comment.
 #[must_use]
 pub fn client_url_lines(
     saved: &SavedSettings,
@@ -136,10 +137,12 @@ pub fn client_url_lines(
         let recorded = saved.options.get(access.option()).into_iter().flatten();
 
         let mut urls: Vec<String> = Vec::new();
+        let mut replaced = Vec::new();
         for mut url in recorded.filter_map(|text| ClientUrl::parse(text, access).ok()) {
             let address = url.address.ip();
             if !address.is_unspecified() && !is_local(address) {
                 url.address = SocketAddr::new(node_ip, url.address.port());
+                replaced.push(address.to_string());
             }
             let quoted = format!("\"{url}\"");
             if !urls.contains(&quoted) {
@@ -147,8 +150,9 @@ pub fn client_url_lines(
             }
         }
 
+        let comment = if replaced.is_empty() { String::new() } else { format!(" # was {}", replaced.join(", ")) };
         if !urls.is_empty() {
-            lines.push(format!("{}: [{}]", access.option(), urls.join(", ")));
+            lines.push(format!("{}: [{}]{comment}", access.option(), urls.join(", ")));
         }
     }
     lines
@@ -214,14 +218,14 @@ mod tests {
         let open = ClientUrl::parse("http://127.0.0.1:1", ClientAccess::Open).unwrap();
 
         for (recorded, expected) in [
-            ("http://[::]:2379", r#""http://[::]:2379""#),
-            ("http://10.0.0.1:2379 http://localhost:2379", r#""http://10.2.0.1:2379", "http://127.0.0.1:2379""#),
-            ("http://10.0.0.1:2379 http://10.1.0.1:2379 $(reboot)", r#""http://10.2.0.1:2379""#),
+            ("http://[::]:2379", r#"["http://[::]:2379"]"#),
+            ("http://localhost:2379 $(reboot)", r#"["http://127.0.0.1:2379"]"#),
+            ("http://10.0.0.1:2379 http://10.1.0.1:2379", r#"["http://10.2.0.1:2379"] # was 10.0.0.1, 10.1.0.1"#),
         ] {
             let values = recorded.split(' ').map(str::to_owned).collect();
             let saved = SavedSettings { options: [("client-urls-open".into(), values)].into(), ..Default::default() };
 
-            assert_eq!(client_url_lines(&saved, &[], node_ip, is_local), [format!("client-urls-open: [{expected}]")]);
+            assert_eq!(client_url_lines(&saved, &[], node_ip, is_local), [format!("client-urls-open: {expected}")]);
             assert!(client_url_lines(&saved, &[open], node_ip, is_local).is_empty());
         }
     }

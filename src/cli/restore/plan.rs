@@ -241,8 +241,9 @@ impl RestoreSummary {
         if !self.client_url_lines.is_empty() {
             row(
                 "clients",
-                "the cluster also served clients without a certificate. To serve them again, add this to each \
-                 server's configuration, with that server's addresses:",
+                "the cluster also served clients without a certificate. Anyone who can reach an open URL has full \
+                 access while authentication is disabled. If this network is private, add this to each server's \
+                 configuration, with that server's addresses:",
             );
             // The lines are never wrapped, so that they can be copied.
             for line in &self.client_url_lines {

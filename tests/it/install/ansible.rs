@@ -98,7 +98,7 @@ fn render(inventory: &str, play_vars: &str, args: &[&str]) -> Option<Result<serd
     let play = format!(
         "- hosts: quorate
   gather_facts: false
-  vars: {{{play_vars}}}
+  vars: {{ansible_python_interpreter: '{{{{ ansible_playbook_python }}}}', {play_vars}}}
   tasks:
     - import_role: {{name: {role}, tasks_from: options.yaml}}
     - template: {{src: {role}/templates/config.yaml.j2, dest: '{{{{ playbook_dir }}}}/{{{{ inventory_hostname }}}}.yaml'}}

@@ -37,7 +37,7 @@ pub use machine::MachineIdentity;
 pub use memory::{available_memory, memory_of};
 pub use network::{ReservedPorts, connected_addresses, listener_on, loopback_for};
 pub use oom::OomKillCounter;
-pub use own_name::{connect, own_address, register_own_listener};
+pub use own_name::{connect, forget_own_listeners, own_address, register_own_listener};
 pub use pipes::{STANDARD_INPUT, is_inherited_pipe, read_pipe, read_pipe_once};
 pub use process::{
     ProcessIdentity, describe_process, identify_process, is_launcher_or_child, parent_pid, process_arguments,

@@ -3,6 +3,9 @@
 //! Debian maps the host's name to 127.0.1.1, and other systems map it to any of their interfaces, whereas the server
 //! only listens on one address. Every connection to a URL from the member list or the cluster record therefore goes
 //! through [`connect`] or [`own_address`]. Other hosts' names are never affected.
+//!
+//! Register a name only once it is known to be this server's. The checks at startup must see where it really leads,
+//! because a clone has the name of its original.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,6 +19,11 @@ static OWN_LISTENERS: RwLock<BTreeMap<(String, u16), IpAddr>> = RwLock::new(BTre
 /// Records that `listener` is on this host, and is advertised with the DNS name `name`.
 pub fn register_own_listener(name: &str, listener: SocketAddr) {
     OWN_LISTENERS.write().insert((name.to_ascii_lowercase(), listener.port()), listener.ip());
+}
+
+/// Reverses all calls of [`register_own_listener`].
+pub fn forget_own_listeners() {
+    OWN_LISTENERS.write().clear();
 }
 
 /// Returns the address of the listener on this host that is advertised as `host` and `port`, if there is one.

@@ -16,7 +16,7 @@ use quorate_plan::membership::ListedMember;
 use super::tests::arguments;
 use super::*;
 use crate::files::DropInDraft;
-use crate::{OptionOrigin, reserved_flag_hint};
+use crate::{LoadedConfig, OptionOrigin, reserved_flag_hint};
 
 const PEERS: &str = "--listen-peer-urls=http://10.0.0.1:2380 --initial-advertise-peer-urls=http://10.0.0.1:2380";
 const NAMED_PEERS: &str = "--listen-peer-urls=http://0.0.0.0:2380 --initial-advertise-peer-urls=http://db1:2380";
@@ -51,7 +51,7 @@ fn facts(flags: &EtcdFlags, members: usize) -> MemberFacts {
     }
 }
 
-fn load(lines: &[String]) -> (Config, ResolvedOptions) {
+fn try_load(lines: &[String]) -> LoadedConfig {
     let dir = tempfile::tempdir().unwrap();
     let main = dir.path().join("config.yaml");
     let settings = format!("data-dir: {}\ntoken: a-token\n", dir.path().join("data").display());
@@ -64,7 +64,11 @@ fn load(lines: &[String]) -> (Config, ResolvedOptions) {
         rke1_snapshots: None,
     };
     let given = RawOptions { config: Some((main, OptionOrigin::CommandLine("--config".into()))), ..Default::default() };
-    let loaded = crate::load_with(&given, &host, &DropInDraft { path: path(&given), text: text(lines) });
+    crate::load_with(&given, &host, &DropInDraft { path: path(&given), text: text(lines) })
+}
+
+fn load(lines: &[String]) -> (Config, ResolvedOptions) {
+    let loaded = try_load(lines);
     (loaded.config.unwrap_or_else(|problems| panic!("{lines:?}: {problems:?}")), loaded.resolved)
 }
 
@@ -120,6 +124,8 @@ fn advertised_client_url_is_kept() {
         (3, "http://0.0.0.0:2379", "http://db1:2379", NAMED_PEERS, "node-ip: 10.0.0.1"),
         (3, "http://10.0.0.1:2379", "http://db1:2379", NAMED_PEERS, "advertise-host: db1"),
         (3, "http://0.0.0.0:2379", "http://10.0.0.1:2379", NAMED_PEERS, "- etcd_1"),
+        (1, "https://0.0.0.0:2379", "https://db1:2379", TLS, "db1 resolves to 127.0.1.1"),
+        (1, "https://0.0.0.0:2379", "https://db1.clients:2379", TLS, "node-ip: 10.1.0.1"),
         // TLS, with further listeners and flags.
         (3, "https://10.0.0.1:2379", "https://10.0.0.1:2379", &rsa, "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"),
         (
@@ -185,6 +191,41 @@ fn member_with_a_name_listens_where_its_peers_are_connected() {
 
     let adopted = adopt(&flags, &MemberFacts { connected_addresses, ..facts(&flags, 3) }).unwrap();
     assert_eq!(adopted.config.node_ip(), address("10.1.0.1"));
+}
+
+#[test]
+fn only_member_keeps_the_address_that_the_operator_has_chosen() {
+    let flags = arguments(&format!("{} {PEERS}", clients("http://0.0.0.0:2379", "http://10.1.0.1:2379")));
+    let facts = MemberFacts { configured_ip: address("10.0.0.1"), is_ip_chosen: true, ..facts(&flags, 1) };
+
+    let adopted = adopt(&flags, &facts).unwrap();
+    assert_eq!(adopted.advertised, ["https://10.0.0.1:2378", "http://10.1.0.1:2379"]);
+}
+
+#[test]
+fn certificate_has_the_address_that_an_https_url_advertises() {
+    let secure = clients("https://0.0.0.0:2379", "https://db1.clients:2379");
+    let flags = arguments(&format!("{secure} {PEERS} --cert-file=/etcd.crt"));
+
+    let adopted = adopt(&flags, &facts(&flags, 3)).unwrap();
+    assert!(adopted.advertised.contains(&"https://10.1.0.1:2379".to_owned()));
+    assert!(adopted.config.certificate_names().all().contains("10.1.0.1"));
+}
+
+#[test]
+fn metrics_url_that_etcd_could_not_bind_is_rejected() {
+    for (url, is_accepted) in [
+        ("http://10.1.0.1:2381,https://0.0.0.0:9379", true),
+        ("http://localhost:2381", true),
+        ("http://db1:2381", false),
+        ("10.1.0.1:2381", false),
+        ("http://10.9.0.1:2381", false),
+        ("https://0.0.0.0:2381", false),
+        ("http://0.0.0.0:2379", false),
+    ] {
+        let loaded = try_load(&[format!("etcd-arg: ['listen-metrics-urls={url}']")]);
+        assert_eq!(loaded.config.is_ok(), is_accepted, "{url}");
+    }
 }
 
 #[test]

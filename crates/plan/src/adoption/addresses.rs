@@ -96,6 +96,13 @@ impl MemberAddresses {
         let from_clients = if facts.has_other_members { None } else { node_of_clients(flags, facts) };
         let (node_ip, name) = from_clients.unwrap_or_else(|| node_of_peers(registered.as_ref(), flags, facts));
 
+        // Without peers and without clients that have a certificate, every address is as good as another.
+        let is_free = !facts.has_other_members && !flags.client_urls().iter().any(|url| flags.needs_certificate(url));
+        let (node_ip, name) = match facts.chosen_ip() {
+            Some(chosen) if is_free && chosen != node_ip => (chosen, None),
+            _ => (node_ip, name),
+        };
+
         // The only member of a cluster can be registered at any URL, because nobody uses it.
         let listened: Vec<u16> = flags.peer_urls().iter().map(|url| url.port).collect();
         let registered_port = registered.map(|url| url.port);
@@ -133,7 +140,7 @@ impl MemberAddresses {
     fn keep_open_urls(&mut self, flags: &EtcdFlags, facts: &MemberFacts) {
         for url in flags.client_urls() {
             let is_relayed = !flags.needs_certificate(&url) && url.port != self.client_port;
-            let Some(address) = address_of(&url).filter(|_| is_relayed) else { continue };
+            let (true, Some(address)) = (is_relayed, address_of(&url)) else { continue };
 
             let listener = |address, advertised_ip| OpenListener {
                 is_tls: url.is_tls,
@@ -227,7 +234,7 @@ fn node_of_clients(flags: &EtcdFlags, facts: &MemberFacts) -> Option<(IpAddr, Op
     let bound = bound_addresses(&flags.client_urls(), url.port);
     let located = locate_client_url(url, flags, facts).filter(|address| facts.is_local(*address));
     let address = if bound.is_empty() {
-        facts.chosen_ip().or(facts.connected_at(url.port).next()).or(located)
+        facts.chosen_ip().or(located).or(facts.connected_at(url.port).next())
     } else {
         located.or(bound.first().copied())
     };

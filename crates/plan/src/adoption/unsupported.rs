@@ -12,6 +12,8 @@ use crate::adoption::{AdoptionRefusal, USE_SNAPSHOT};
 use crate::command::is_read_only_for_service;
 
 const ROLLING_RESTART: &str = "restart the members one at a time";
+/// The directory to which misplaced data is moved. No package has it, so it is empty.
+const NEW_DATA_DIR: &str = "/var/lib/etcd-data";
 const SKIP_SAN_FLAGS: [&str; 2] =
     ["peer-skip-client-san-verification", "experimental-peer-skip-client-san-verification"];
 
@@ -146,16 +148,26 @@ pub fn check_data_dir(dir: &Path) -> Result<(), AdoptionRefusal> {
         return Ok(());
     }
 
-    let why = format!("etcd's data is in {}, which is read-only for quorate's service", dir.display());
-    let next = "stop this member, set its data-dir to /var/lib/etcd-data, and run the commands below. Start etcd only \
-                if they all succeed, because it would otherwise start without its data. Then run this command again";
+    Err(misplaced_data(dir, "which is read-only for quorate's service"))
+}
+
+/// Refuses the data directory `dir`, with the steps that move the data. `defect` continues a sentence about `dir`.
+#[must_use]
+pub fn misplaced_data(dir: &Path, defect: &str) -> AdoptionRefusal {
+    let why = format!("etcd's data is in {}, {defect}", dir.display());
+    let next = format!(
+        "stop this member, set its data-dir to {NEW_DATA_DIR}, and remove any wal-dir. If it runs in a container, \
+         mount the directory at that path. Then run the commands below. Start etcd only if they all succeed, because \
+         it would otherwise start without its data. Then run this command again"
+    );
+
     let member = quote_path(&dir.join("member"));
     let commands = [
-        "mkdir -m 0700 /var/lib/etcd-data &&".to_owned(),
-        format!("  chown --reference={member} /var/lib/etcd-data &&"),
-        format!("  mv {member} /var/lib/etcd-data"),
+        format!("mkdir -m 0700 {NEW_DATA_DIR} &&"),
+        format!("  chown --reference={member} {NEW_DATA_DIR} &&"),
+        format!("  mv {member} {NEW_DATA_DIR}"),
     ];
-    Err(AdoptionRefusal::new(why, next).with_lines(&commands))
+    AdoptionRefusal::new(why, next).with_lines(&commands)
 }
 
 #[cfg(test)]

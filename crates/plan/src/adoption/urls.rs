@@ -26,6 +26,7 @@ pub(super) fn compare(
     comparison.compare_advertised_peer_urls()?;
     comparison.compare_advertised_client_urls()?;
     comparison.compare_client_listeners();
+    comparison.compare_local_names();
     comparison.compare_peer_listeners();
     comparison.compare_metrics_listeners();
     comparison.name_unix_sockets();
@@ -188,6 +189,34 @@ impl UrlComparison<'_> {
                 )
             };
             self.warn(WarningKind::NotServed, message);
+        }
+    }
+
+    /// Warns if an advertised name leads the programs on this host to an address that is only served until now.
+    fn compare_local_names(&mut self) {
+        let after = self.after;
+        let listeners = self.flags.client_urls();
+        let was_everywhere = |url: &EtcdUrl| {
+            listeners.iter().any(|one| is_wildcard(one) && (one.is_tls, one.port) == (url.is_tls, url.port))
+        };
+
+        for url in parse_urls(&self.facts.listed.client_urls) {
+            let Some(resolved) = self.facts.resolved.get(&url.host) else { continue };
+            let is_narrowed = address_of(&url).is_none() && self.flags.needs_certificate(&url) && was_everywhere(&url);
+            let is_served = resolved.iter().any(|address| [after.node_ip, after.loopback()].contains(address));
+            let local = resolved.iter().find(|address| self.facts.is_local(**address));
+
+            if let Some(address) = local
+                && is_narrowed
+                && !is_served
+            {
+                let message = format!(
+                    "on this host, {0} resolves to {address}, where etcd will no longer listen, so local clients of \
+                     {url} will fail. First map {0} to {1} in /etc/hosts",
+                    url.host, after.node_ip
+                );
+                self.warn(WarningKind::NotServed, message);
+            }
         }
     }
 

@@ -10,7 +10,6 @@ use quorate_base::datastore_endpoint::EtcdUrl;
 use quorate_base::durable::{DirError, DirHandle, PathContext as _};
 use quorate_base::error::AppError;
 use quorate_base::host::{self, files::file_id};
-use quorate_base::shell::quote_path;
 use quorate_config::Config;
 use quorate_etcd::data_state::log_identity_of;
 use quorate_plan::adoption::flags::{EtcdFlags, FlagSource};
@@ -71,7 +70,7 @@ impl RunningEtcd {
             let place = if is_address_set { own.to_string() } else { format!("port {port}") };
             let next = format!(
                 "run this command as root on etcd's host, while etcd is running. If etcd has another peer URL, set \
-                 node-ip and etcd-peer-port to match it. If it runs in a container with its own network, {USE_SNAPSHOT}"
+                 etcd-peer-port to its port, and remove node-ip. If it runs in a container with its own network, {USE_SNAPSHOT}"
             );
             return Err(AdoptionRefusal::new(format!("no etcd is listening for peers on {place}"), next).into());
         };
@@ -199,21 +198,14 @@ impl RunningEtcd {
 
 /// Opens etcd's data directory, whose path has no links.
 fn open_data_dir(dir: &Path) -> Result<DirHandle, AppError> {
-    let failure = match DirHandle::open_untrusted(dir) {
-        Ok(opened) => return Ok(opened),
-        Err(failure) => failure,
-    };
-    let DirError::LedAway { owner, .. } = failure else { return Err(failure.into()) };
-
-    // This happens if root runs etcd below the directory of etcd's package.
-    let is_theirs = |parent: &&Path| std::fs::metadata(parent).is_ok_and(|found| found.uid() == owner);
-    let Some(parent) = dir.ancestors().skip(1).find(is_theirs) else { return Err(failure.into()) };
-    let why = format!("user {owner} could replace {}, because that user owns {}", dir.display(), parent.display());
-    let next = format!(
-        "leave etcd running. If no other service needs that directory, give it to root: chown root {}",
-        quote_path(parent)
-    );
-    Err(AdoptionRefusal::new(why, next).into())
+    match DirHandle::open_untrusted(dir) {
+        // This happens if root runs etcd below the directory of etcd's package.
+        Err(DirError::LedAway { owner, .. }) => {
+            let defect = format!("which user {owner} could replace, because that user owns a directory above it");
+            Err(unsupported::misplaced_data(dir, &defect).into())
+        }
+        opened => Ok(opened?),
+    }
 }
 
 /// Checks that one rename moves all of the data in `dir`.

@@ -214,6 +214,9 @@ async fn run_once(
     let mut feeding = tokio::time::interval(watchdog.interval());
     let mut is_reload_due = false;
 
+    // The checks for a clone must see where this server's name really leads.
+    quorate_base::host::forget_own_listeners();
+
     // If the port is in use, the port check later in the startup reports it.
     let monitoring = start::ports::bind_monitoring(&config).ok();
     let mut probes = JoinSet::new();

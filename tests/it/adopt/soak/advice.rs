@@ -152,7 +152,7 @@ fn key_that_the_new_user_cannot_read_is_found_while_etcd_is_running() {
 
     let mut plain = plain.started();
     let key = ca_key(&plain);
-    plain.adopt(0, &[&key]).fails(ErrorCode::AdoptionRefused, &["auth-token", "permission denied", "nobody"]);
+    plain.adopt(0, &[&key]).fails(ErrorCode::AdoptionRefused, &["auth-token", "nobody"]);
     assert!(!plain.servers[0].data_dir.exists());
 
     // The previous etcd runs as root, so it keeps its access.
@@ -172,8 +172,13 @@ fn data_of_root_below_another_users_directory_is_not_called_a_link() {
     set(&mut plain, 0, "data-dir", &format!("{package_dir}/default.etcd"));
 
     let mut plain = plain.started();
-    let advice = format!("chown root {package_dir}");
-    plain.adopt(0, &[]).fails(ErrorCode::AdoptionRefused, &[&advice]);
-    shell(&advice, plain.dir.path());
+    let refusal = plain.adopt(0, &[]);
+    refusal.fails(ErrorCode::AdoptionRefused, &["could replace"]);
+
+    let new_dir = plain.file("moved");
+    plain.stop(0);
+    set(&mut plain, 0, "data-dir", &new_dir);
+    shell(&printed_commands(&refusal, "mkdir").replace("/var/lib/etcd-data", &new_dir), plain.dir.path());
+    plain.start(0);
     take_over_all(&mut plain, &[]);
 }

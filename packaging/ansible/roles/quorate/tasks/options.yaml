@@ -9,10 +9,11 @@
 - name: Look up this host's name on another host
   ansible.builtin.command:
     argv: [getent, ahosts, "{{ quorate_host }}"]
-  delegate_to: "{{ ansible_play_hosts | reject('equalto', inventory_hostname) | first | default(inventory_hostname) }}"
+  delegate_to: "{{ groups[quorate_group] | reject('equalto', inventory_hostname) | first | default(inventory_hostname) }}"
   register: quorate_lookup
   changed_when: false
-  failed_when: false
+  # Without an address, a run would remove node-ip, and the server might move to another interface.
+  failed_when: quorate_lookup.rc != 0 and groups[quorate_group] | length > 1
   check_mode: false
   when: quorate_host is not match(quorate_ip_pattern) and 'node-ip' not in quorate_config
 
