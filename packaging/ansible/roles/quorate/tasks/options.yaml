@@ -3,7 +3,7 @@
 
 - name: Store this host's address
   ansible.builtin.set_fact:
-    quorate_host: "{{ quorate_address | string | trim | regex_replace('^\\[(.*)\\]$', '\\1') }}"
+    quorate_host: "{{ quorate_address | string | trim | replace('[', '') | replace(']', '') }}"
 
 # A host's own name often resolves to 127.0.1.1 there, and its default route may use another interface.
 - name: Look up this host's name on another host
@@ -23,7 +23,7 @@
   vars:
     is_ip: "{{ quorate_host is match(quorate_ip_pattern) }}"
     resolved: >-
-      {{ quorate_lookup.stdout_lines | default([]) | map('split') | map('first') | reject('match', '127\\.|::1$') | list }}
+      {{ quorate_lookup.stdout_lines | default([]) | map('split') | map('first') | reject('match', '127[.]|::1$') | list }}
     own: "{{ ansible_facts.all_ipv4_addresses | default([]) + ansible_facts.all_ipv6_addresses | default([]) }}"
     # An address behind NAT is of no use as node-ip.
     usable: "{{ (resolved | select('in', own) | list) if own else resolved }}"
@@ -38,7 +38,7 @@
     quorate_url: "https://{{ ('[' ~ host ~ ']') if ':' in host else host }}:{{ port }}"
   vars:
     options: "{{ quorate_host_options }}"
-    bound: "{{ options['bind-address'] | default('', true) | regex_replace('^(0\\.0\\.0\\.0|::)$', '') }}"
+    bound: "{{ options['bind-address'] | default('', true) | regex_replace('^(0[.]0[.]0[.]0|::)$', '') }}"
     node_ip: "{{ [options['node-ip'] | default(quorate_host, true)] | flatten | first | split(',') | first | trim }}"
     host: "{{ options['advertise-host'] | default('', true) or bound or node_ip }}"
     port: "{{ options['supervisor-port'] | default(9345, true) }}"
