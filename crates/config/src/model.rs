@@ -426,19 +426,22 @@ impl Config {
     }
 
     /// Checks whether `url` may refer to this server, judging by its port and by all of the server's names and
-    /// addresses.
+    /// addresses. Use this for the URLs in `server`, which may be any alias or a load balancer.
     #[must_use]
     pub fn is_own(&self, url: &ServerUrl) -> bool {
-        let addresses = || self.node_ips.iter().chain(&self.node_external_ips).chain(&self.bind_address);
-        let is_named = |name: &String| name.eq_ignore_ascii_case(&url.host);
-        let is_ours = if let Some(address) = url.address() {
-            addresses().any(|own| *own == address)
-        } else {
-            [&self.node_name, &self.host_name]
-                .into_iter()
-                .chain(&self.advertise_host)
-                .chain(&self.tls_sans)
-                .any(is_named)
+        let is_alias = url.address().is_none() && self.tls_sans.iter().any(|name| name.eq_ignore_ascii_case(&url.host));
+        self.may_have_published(url) || (is_alias && url.port == self.supervisor_port)
+    }
+
+    /// Checks whether a URL that some server has published for itself may be this server's. `tls-san` says nothing
+    /// about that, because an adopted or restored server can have the names of other servers there.
+    #[must_use]
+    pub fn may_have_published(&self, url: &ServerUrl) -> bool {
+        let mut addresses = self.node_ips.iter().chain(&self.node_external_ips).chain(&self.bind_address);
+        let mut names = [&self.node_name, &self.host_name].into_iter().chain(&self.advertise_host);
+        let is_ours = match url.address() {
+            Some(address) => addresses.any(|own| *own == address),
+            None => names.any(|name| name.eq_ignore_ascii_case(&url.host)),
         };
         is_ours && url.port == self.supervisor_port
     }

@@ -28,7 +28,7 @@ use quorate_sql::datastore;
 
 use crate::data_lock::log_fixes;
 use crate::stored_values::StoredValues;
-use crate::survey::candidate_servers;
+use crate::survey::other_servers;
 
 /// How many of the newest snapshots are searched for a seal. Older snapshots may have outdated CAs.
 const MAX_SNAPSHOTS: usize = 3;
@@ -148,8 +148,8 @@ async fn find_and_install_cas(config: &Config, data: &DataDir) -> Result<bool, A
             }
         }
 
-        let servers = candidate_servers(config, Some(&record));
-        let asked = servers.iter().filter(|url| !config.is_own(url)).map(|url| fetch_seal(url, token));
+        let servers = other_servers(config, Some(&record));
+        let asked = servers.iter().map(|url| fetch_seal(url, token));
         if let Some((url, seal)) = first_some(asked).await {
             install_sealed_cas(config, data, token, seal).await?;
             log_recovered(&url.to_string());

@@ -150,7 +150,7 @@ impl RecoveryOperation<'_> {
 
         let servers = survivors::published_servers(snapshot).await?;
         let urls = servers.iter().map(|server| &server.control_url);
-        Ok(urls.filter(|url| !self.config.is_own(url)).map(ToString::to_string).collect())
+        Ok(urls.filter(|url| !self.config.may_have_published(url)).map(ToString::to_string).collect())
     }
 
     /// Returns the incarnations that precede the new data.

@@ -45,15 +45,17 @@ pub fn candidate_servers(config: &Config, record: Option<&ClusterRecord>) -> Vec
 /// Returns the URLs of the other servers, from the `server` option and the cluster record, without duplicates.
 pub fn other_servers(config: &Config, record: Option<&ClusterRecord>) -> Vec<ServerUrl> {
     let remembered = record.into_iter().flat_map(ClusterRecord::other_control_urls).filter_map(|url| url.parse().ok());
-    let mut known: Vec<ServerUrl> = config.servers.iter().cloned().chain(remembered).collect();
-    if record.is_some_and(ClusterRecord::is_rejoining) {
-        // Put the recorded servers first. They serve the cluster that this server is about to join, whereas the
-        // configured servers may serve another incarnation.
-        known.rotate_left(config.servers.len());
-    }
+    let remembered: Vec<ServerUrl> = remembered.filter(|url| !config.may_have_published(url)).collect();
+    let configured: Vec<ServerUrl> = config.servers.iter().filter(|url| !config.is_own(url)).cloned().collect();
+
+    // The recorded servers serve the cluster that a rejoining server is about to join, whereas the configured servers
+    // may serve another incarnation.
+    let is_rejoining = record.is_some_and(ClusterRecord::is_rejoining);
+    let known = if is_rejoining { [remembered, configured] } else { [configured, remembered] };
+
     let mut urls: Vec<ServerUrl> = Vec::new();
-    for url in known {
-        if !config.is_own(&url) && !urls.contains(&url) {
+    for url in known.into_iter().flatten() {
+        if !urls.contains(&url) {
             urls.push(url);
         }
     }
@@ -266,4 +268,34 @@ async fn query_server(
     request: &SurveyRequest,
 ) -> Result<SurveyAnswer, RemoteError> {
     RemoteConnection::open(url, credentials).await?.post(endpoints::SURVEY, request).await
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::durable::{self, PRIVATE_FILE_MODE};
+    use quorate_base::host::HostFacts;
+    use quorate_config::{OptionOrigin, RawOptions};
+    use quorate_plan::cluster_record::ServerRecord;
+
+    use super::*;
+
+    /// Regression test. A certificate for all members made a recovery take the other servers for this server.
+    #[test]
+    fn recorded_server_is_asked_although_its_name_is_in_tls_san() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("config.yaml");
+        let text = format!(
+            "data-dir: {}\nnode-name: a\ntoken: secret\ntls-san: [a.test, b.test]\nserver: [https://a.test, https://b.test]",
+            dir.path().join("data").display()
+        );
+        durable::write_file(&file, text.as_bytes(), PRIVATE_FILE_MODE).unwrap();
+        let given =
+            RawOptions { config: Some((file, OptionOrigin::CommandLine("config".into()))), ..Default::default() };
+        let config = quorate_config::load_for_command(&given, &HostFacts::observe()).tentative.unwrap();
+
+        let url = "https://b.test:9345";
+        let other = ServerRecord { member_id: "b".into(), control_url: Some(url.into()), ..ServerRecord::default() };
+        let record = ClusterRecord { member_id: "a".into(), servers: vec![other], ..ClusterRecord::default() };
+        assert_eq!(other_servers(&config, Some(&record)), [url.parse().unwrap()]);
+    }
 }

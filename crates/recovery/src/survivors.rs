@@ -196,7 +196,8 @@ pub async fn check(config: &Config, backup: RestoredData<'_>, excluded: &[String
 
     let record = record_file::load(data)?.unwrap_or_default();
     let mut urls = survey::other_servers(config, Some(&record));
-    urls.extend(backup.servers.iter().map(|server| &server.control_url).filter(|url| !config.is_own(url)).cloned());
+    let published = backup.servers.iter().map(|server| &server.control_url);
+    urls.extend(published.filter(|url| !config.may_have_published(url)).cloned());
     urls.sort();
     urls.dedup();
 

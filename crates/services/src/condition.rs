@@ -54,8 +54,9 @@ fn absent_servers(context: &ServerContext) -> Option<AbsentServers> {
     let present: Vec<_> = members.iter().filter_map(|member| context.directory.control_url(&member.id)).collect();
     let describe = |url: &ServerUrl| {
         let matches = match url {
-            own if config.is_own(own) => ServerMatch::ThisServer,
+            own if config.may_have_published(own) => ServerMatch::ThisServer,
             other if present.contains(other) => ServerMatch::OtherMember,
+            alias if config.is_own(alias) => ServerMatch::ThisServer,
             _ => ServerMatch::Unknown,
         };
         ConfiguredServer { url: url.to_string(), is_address: url.address().is_some(), matches }
