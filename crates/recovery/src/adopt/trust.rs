@@ -129,6 +129,8 @@ fn import(
         let key = ca.strip_suffix(".crt").map_or_else(|| "FILE".to_owned(), |stem| format!("{stem}.key"));
         let why = if keys.is_empty() {
             format!("quorate needs the private key of {ca}, to issue certificates that etcd's clients and peers trust")
+        } else if port.trusted.is_empty() {
+            format!("etcd has no {}, so --ca-key must have both the key and the certificate of {ca}", port.flag)
         } else {
             format!("--ca-key is not the unencrypted key of a valid CA in {ca} that has signed etcd's certificate")
         };

@@ -20,15 +20,20 @@ pub(super) struct MemberListRewriter {
     own_url: String,
     /// Whether the listener only serves this machine, so that it shows nothing about the other servers.
     is_local: bool,
+    /// Whether clients discover the listener at the node's own address, and not in another network.
+    is_at_node: bool,
     published: Box<PublishedUrls>,
 }
 
 impl MemberListRewriter {
     pub(super) fn new(listener: ClientUrl, context: Arc<ServerContext>) -> Self {
+        let node_ip = context.config.node_ip();
+        let address = listener.advertised_ip.unwrap_or(listener.address.ip());
         Self {
             listener,
+            is_at_node: address.is_unspecified() || address == node_ip,
             own_url: context.config.advertised_client_url(&listener),
-            is_local: listener.is_local(context.config.node_ip()),
+            is_local: listener.is_local(node_ip),
             published: Box::new(move |id| context.directory.client_urls(&format!("{id:x}"), listener.access)),
         }
     }
@@ -49,7 +54,9 @@ impl MemberListRewriter {
         let port = self.listener.address.port();
         let usable = |url: &String| match url.parse::<ServerUrl>() {
             // Assume that a server that has just joined, or runs an earlier release, is configured like this server.
-            Ok(url) => Some(ServerUrl { port, ..url }.to_string().replacen("https://", scheme, 1)),
+            Ok(url) if self.is_at_node => Some(ServerUrl { port, ..url }.to_string().replacen("https://", scheme, 1)),
+            // Its address in the clients' network is unknown until it has published it.
+            Ok(_) => None,
             // A member that has not been adopted serves plain HTTP itself.
             Err(_) => url.starts_with(scheme).then(|| url.clone()),
         };
@@ -119,7 +126,13 @@ mod tests {
             _ => None,
         };
         let listener = ClientUrl::parse("http://0.0.0.0:2390", ClientAccess::Open).unwrap();
-        MemberListRewriter { listener, own_url: "http://a:2390".into(), is_local, published: Box::new(published) }
+        MemberListRewriter {
+            listener,
+            own_url: "http://a:2390".into(),
+            is_local,
+            is_at_node: true,
+            published: Box::new(published),
+        }
     }
 
     fn list() -> MemberListResponse {
@@ -137,6 +150,13 @@ mod tests {
             let urls: Vec<String> = members.iter().map(|member| member.client_ur_ls.join(",")).collect();
             assert_eq!(urls, ["http://a:2390", "http://b:2391", "", guess]);
         }
+    }
+
+    #[test]
+    fn url_in_another_network_is_never_guessed() {
+        let rewriter = MemberListRewriter { is_at_node: false, ..rewriter(false) };
+        assert!(rewriter.client_urls(4, false, &["https://d:2378".to_owned()]).is_empty());
+        assert_eq!(rewriter.client_urls(4, false, &["http://d:2379".to_owned()]), ["http://d:2379"]);
     }
 
     #[test]
