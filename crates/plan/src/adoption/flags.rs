@@ -142,6 +142,25 @@ impl EtcdFlags {
     }
 }
 
+pub(super) const ECDSA_PREFIX: &str = "TLS_ECDHE_ECDSA_WITH_";
+const RSA_PREFIXES: [&str; 2] = ["TLS_ECDHE_RSA_WITH_", "TLS_RSA_WITH_"];
+
+/// Returns the suites that ECDSA keys need in addition to those in `cipher-suites`, with the same ciphers.
+pub(super) fn missing_suites(flags: &EtcdFlags) -> Vec<String> {
+    let given: Vec<&str> = flags.list("cipher-suites", "").collect();
+    let ciphers = given.iter().filter_map(|suite| RSA_PREFIXES.iter().find_map(|prefix| suite.strip_prefix(prefix)));
+
+    let mut missing = Vec::new();
+    // Go has no ECDSA suite with 3DES.
+    for cipher in ciphers.filter(|cipher| !cipher.starts_with("3DES")) {
+        let suite = format!("{ECDSA_PREFIX}{cipher}");
+        if !given.contains(&suite.as_str()) && !missing.contains(&suite) {
+            missing.push(suite);
+        }
+    }
+    missing
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

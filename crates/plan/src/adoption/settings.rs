@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::adoption::addresses::MemberAddresses;
 use crate::adoption::facts::MemberFacts;
-use crate::adoption::flags::EtcdFlags;
-use crate::adoption::{AdoptionRefusal, AdoptionWarning, WarningKind, ciphers, unsupported, urls};
+use crate::adoption::flags::{EtcdFlags, missing_suites};
+use crate::adoption::{AdoptionRefusal, AdoptionWarning, WarningKind, unsupported, urls};
 
 const ETCD_DEFAULT_QUOTA: i64 = 2 << 30;
 
@@ -131,7 +131,7 @@ impl KeptMember {
 
     fn keep_cipher_suites(&mut self, flags: &EtcdFlags) {
         let Some(given) = flags.get("cipher-suites") else { return };
-        let added = ciphers::missing_suites(flags).join(",");
+        let added = missing_suites(flags).join(",");
         if added.is_empty() {
             self.set("etcd-arg", format!("cipher-suites={given}"));
             return;
