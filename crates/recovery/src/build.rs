@@ -462,7 +462,13 @@ fn edit_database(
     editor.bucket(b"members_removed").map_err(found)?.clear();
 
     let alarms = editor.bucket(b"alarm").map_err(found)?;
-    let cleared_alarms = alarms.keys().filter_map(|key| inspect::alarm_name(key)).collect();
+    // Each member can raise the same alarm.
+    let mut cleared_alarms = Vec::new();
+    for name in alarms.keys().filter_map(|key| inspect::alarm_name(key)) {
+        if !cleared_alarms.contains(&name) {
+            cleared_alarms.push(name);
+        }
+    }
     alarms.clear();
 
     let above = if spec.raise > 0 { spec.above } else { 0 };
