@@ -324,8 +324,8 @@ pub fn settings(config: &Config, data: &DataDir, identity: &MemberStartOptions, 
     all
 }
 
-/// Adds those of the `own` addresses to the metrics URLs from `etcd-arg` that they do not serve already. The launcher
-/// reads etcd's metrics on loopback.
+/// Returns the metrics URLs from `etcd-arg`, with a URL for each `own` address that they do not cover. The launcher
+/// needs those addresses to read etcd's metrics.
 fn with_own_metrics_urls(given: &str, own: &[SocketAddr]) -> String {
     let given_urls: Vec<EtcdUrl> = given.split(',').filter_map(|url| EtcdUrl::parse(url, false).ok()).collect();
     let serves = |url: &EtcdUrl, own: &SocketAddr| {

@@ -37,6 +37,7 @@ pub fn return_large_buffers() {
 pub fn return_free_memory() {
     #[cfg(target_env = "gnu")]
     {
+        // The result only says whether any memory was released.
         // SAFETY: `malloc_trim` takes the allocator's locks, and only releases pages that are not in use.
         #[allow(unsafe_code, reason = "no dependency wraps this call, which takes a number")]
         let _ = unsafe { libc::malloc_trim(0) };

@@ -1,7 +1,7 @@
 //! Leads this process's connections to its own server, whatever the server's DNS name resolves to on this host.
 //!
 //! Debian maps the host's name to 127.0.1.1, and other systems map it to any of their interfaces, whereas the server
-//! only listens on one address. Every connection to a URL from the member list or the cluster record therefore goes
+//! only listens on one address. The clients for etcd, its peer port and the control API therefore connect
 //! through [`connect`] or [`own_address`]. Other hosts' names are never affected.
 //!
 //! Register a name only once it is known to be this server's. The checks at startup must see where it really leads,

@@ -190,7 +190,7 @@ impl MemberAddresses {
         let urls = flags.metrics_urls();
         let plain_port = urls.iter().find(|url| !url.is_tls).map(|url| url.port);
 
-        // The launcher reads the metrics over plain HTTP, so its port must not be that of a URL with TLS.
+        // The launcher reads the metrics over plain HTTP, so it cannot share a port with a TLS listener.
         let is_taken = |port: &u16| urls.iter().any(|url| url.is_tls && url.port == *port);
         let wanted = plain_port.unwrap_or(facts.configured_metrics_port);
         let port = (wanted..=u16::MAX).find(|port| !is_taken(port)).unwrap_or(wanted);
