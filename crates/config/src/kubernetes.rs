@@ -305,7 +305,7 @@ pub(super) fn file_kind(entries: &[(YamlNode, YamlNode)]) -> FileKind {
                 "copy `services` and its `etcd` section from `spec.rancherKubernetesEngineConfig` into a separate \
                  file, and use RKE1's key names (backup_config, not backupConfig)"
             }
-            _ => "see config.yaml.example for all keys",
+            _ => "see docs/reference/configuration.md for all keys",
         };
         return FileKind::Other {
             message: format!("this is a Kubernetes object ({version}), not a quorate configuration file; {instead}"),

@@ -568,8 +568,8 @@ pub const ETCD_SNAPSHOT_RETENTION: OptionSpec = live(spec(
     "etcd-snapshot-retention",
     OptionKind::Count,
     "5",
-    "Number of snapshots that this server keeps. Each base name (the first part of the file name) is counted \
-     separately. 0 keeps all snapshots.",
+    "Number of scheduled snapshots that this server keeps. 0 keeps all snapshots. On-demand snapshots stay until you \
+     delete them, for example with quorate etcd-snapshot prune.",
 ));
 
 pub const ETCD_SNAPSHOT_RETENTION_POLICY: OptionSpec = live(spec(
@@ -646,7 +646,7 @@ pub const ETCD_ARCHIVE_MAX_SIZE: OptionSpec = live(spec(
 ));
 
 pub const ETCD_S3_ARCHIVE: OptionSpec = live(with_default_note(
-    "on, except for an external etcd and for clusters that were created before 0.5.0",
+    "on for new clusters, and off for an external etcd",
     spec(
         "etcd-s3-archive",
         OptionKind::Switch,
@@ -764,7 +764,7 @@ pub const ETCD_S3_CONFIG_FILE: OptionSpec = s3(spec(
      on every use. Settings from other sources take precedence.",
 ));
 
-/// All options, in the order in which `--help` and `config.yaml.example` show them.
+/// All options, in the order in which `--help` and the manual show them.
 pub const OPTIONS: &[OptionSpec] = &[
     DEBUG,
     LOG_FORMAT,
