@@ -660,11 +660,13 @@ codes! {
         "Take the snapshot on a voting member, or wait until `quorate status` shows that this member has been \
         promoted.";
     SnapshotAmbiguous "snapshot-ambiguous" Usage
-        "The name could refer to different data. For example, two timelines could be this cluster's, a time occurs \
-        twice because a clock was changed, or a local snapshot and a different snapshot in S3 have the same name. \
-        For `quorate undelete`, routine deletions seem to be mixed with the mistake.",
-        "Use one of the exact names in the message. To list the timelines, run `quorate backups`. To give up a \
-        timeline that no cluster uses any more, run `quorate backups abandon TIMELINE`.";
+        "A restore or a name could refer to different data. A clone or a test copy may have written to this cluster's \
+        backups, or the cluster has moved and both the old and the new machines have backed up writes. A time can also \
+        occur twice because a clock was changed, and a local snapshot can have the same name as a different snapshot \
+        in S3. For `quorate undelete`, routine deletions seem to be mixed with the mistake.",
+        "Use one of the exact names in the message. `quorate backups` lists the choices. If a copy has written to the \
+        backups, stop the copy, and run `quorate backups abandon TIMELINE` for its timeline. If the cluster has moved, \
+        run `quorate backups confirm` on a server of the real cluster. For details, see docs/recover/copies.md.";
     NoGoodSnapshot "no-good-snapshot" NotFound
         "You asked for the newest good snapshot, for example with `latest`, but there are no good snapshots.",
         "Run `quorate etcd-snapshot ls` to list all snapshots. To use one of them anyway, specify it by name.";
@@ -801,11 +803,11 @@ codes! {
         "If the snapshot is from this cluster, either the member or the snapshot has wrong data. Keep both, and \
         compare the members with `quorate etcdctl endpoint hashkv --cluster`.";
     DatabaseDamaged "database-damaged" Failed
-        "The database is damaged. This can be etcd's database file, the SQLite file, or the image (a checkpoint of all \
-        the data) in a shared database.",
+        "The database is damaged. This can be etcd's database file, the SQLite file, or the checkpoint of all the data \
+        in a shared database.",
         "Check the log, and run `quorate backup`, which verifies the whole database. If it is damaged, \
         restore the newest good snapshot. With a shared database, first start any server that still has its local \
-        copy, so that it can replace the damaged image.";
+        copy, so that it can replace the damaged checkpoint.";
     DatabaseChanged "database-changed" Failed
         "etcd restarted, or its database file was replaced, while quorate was reading the database. A defragmentation \
         can cause this. In a restore, the snapshot has changed since the plan was shown.",
@@ -845,8 +847,9 @@ codes! {
     OperationUndecided "operation-undecided" Refused
         "A cluster-wide restore is waiting for a majority of the servers to decide its outcome. Clients are rejected \
         until then.",
-        "Start quorate on all servers. If most of them are permanently gone, run `quorate server --cluster-reset \
-        --force` on a remaining server.";
+        "Start quorate on all servers. If the restore is still undecided, complete it with `quorate restore`, or roll \
+        it back with `quorate restore --undo`. If servers are permanently gone, run `quorate restore` with `--exclude \
+        NODE` for each of them. Without a majority, that continues from the previous data.";
     OperationUnknown "operation-unknown" Refused
         "This server cannot resume or undo the restore with this ID. The restore has already ended, or this server did \
         not take part in it.",
@@ -1072,8 +1075,9 @@ codes! {
     AlarmNoSpace "alarm-nospace" Failed
         "A member has raised the NOSPACE alarm because its database reached the quota. etcd rejects writes until the \
         alarm is cleared.",
-        "Run `quorate space --free`. If that does not free enough space, delete keys or raise \
-        `etcd-quota-backend-bytes`.";
+        "Run `quorate space` to see what fills the database. If a server is short of disk space or memory, first stop \
+        the client that is writing, because etcd can crash once it accepts writes again. Then run `quorate space \
+        --free`. If that does not free enough space, delete keys or raise `etcd-quota-backend-bytes`.";
     CopiesDiffer "copies-differ" Failed
         "Two servers have different data, although they have applied the same writes, so at least one of them is \
         wrong.",
