@@ -102,7 +102,11 @@ impl Engine {
                     CHECK_INTERVAL
                 }
                 Err(error) => {
-                    log(LogLevel::Warn, "cannot store an image or trim the journal; retrying", &[("error", &error)]);
+                    log(
+                        LogLevel::Warn,
+                        "cannot store a checkpoint or trim the journal; retrying",
+                        &[("error", &error)],
+                    );
                     backoff.next_delay()
                 }
             };
@@ -135,7 +139,7 @@ impl Engine {
 
         if policy.is_due(facts) {
             let seq = self.store_image(tables).await?;
-            log(LogLevel::Info, "stored an image of the data in the shared database", &[("entry", &seq)]);
+            log(LogLevel::Info, "stored a checkpoint of the data in the shared database", &[("entry", &seq)]);
         } else if !known.is_trimmed && known.seen_at.elapsed() > TRIM_DELAY {
             // An interrupted trim may have left older images behind.
             image::trim_images(tables, known.seq).await?;

@@ -42,7 +42,7 @@ pub enum DatabaseError {
     NoStandby(String),
     #[error("the database at {place} is not supported: {why}")]
     Unsupported { place: String, why: String, remedy: String },
-    #[error("the image of the data in the database at {0} is damaged")]
+    #[error("the checkpoint of the data in the database at {0} is damaged")]
     DamagedImage(String),
     #[error("the database at {0} has a `kine` table, so it belongs to k3s or RKE2")]
     OfKine(String),
@@ -96,8 +96,8 @@ diagnostic! { DatabaseError {
     ),
     Self::Unsupported { remedy, .. } => DatastoreUnfit("{remedy}"),
     Self::DamagedImage(_) => DatabaseDamaged(
-        "start any server that still has its local copy, so that it stores a new image. If no server has a local \
-         copy, restore the newest backup: quorate restore @latest"
+        "start any server that still has its local copy, so that it stores a new checkpoint. If no server has a \
+         local copy, restore the newest backup: quorate restore @latest"
     ),
     Self::OfKine(_) => DatastoreUnfit(
         "set datastore-endpoint to another database, because quorate never shares a database with kine. To \

@@ -35,7 +35,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub enum ImageError {
     #[error(transparent)]
     Database(#[from] DatabaseError),
-    #[error("cannot use the temporary file for an image of the database")]
+    #[error("cannot use the temporary file for a checkpoint of the database")]
     File(#[from] io::Error),
 }
 
