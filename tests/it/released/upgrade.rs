@@ -47,7 +47,7 @@ fn servers_switch_to_names_during_a_rolling_upgrade() {
     cluster.start_ready();
     ledger.verify(&cluster[0].access());
 
-    // The changelog's way back: each server gives up its name before it returns to the previous release.
+    // As the upgrade notes describe, each server gives up its name before it returns to the previous release.
     for executable in [kit::executable(), released] {
         for node in cluster.nodes_mut() {
             node.stop();
