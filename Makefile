@@ -49,7 +49,7 @@ build: setup pinned-etcd ## Build the release executable, including etcd: target
 	    cargo rustc --release --locked --package quorate --bin quorate -- $(if $(LLD),$(MERGE))
 	$(call EMBED_PINNED,target/release/quorate,19)
 
-dist: build ## Build the archive, the Debian package and their checksums in target/dist
+dist: build ## Build the tarball, the Debian package and their checksums in target/dist
 	packaging/setup.sh dist
 	packaging/dist.sh target/release/quorate target/dist
 
@@ -141,64 +141,78 @@ SOAK_TOOLS := setup-test matrix embedded debian-tools conda
 SEED := $(shell date +%s)
 SEEDED_TEST = QUORATE_TEST_SEED=$(SEED) $(RUN_TESTS) --time-limit 7200
 
-soak: ## Run all of the soak-* targets, which takes hours
+soak: ## Run the long scenarios, which takes hours (tests/README.md lists its parts)
 	$(MAKE) --no-print-directory --keep-going -j1 $(SOAK_PARTS)
 
-soak-models: setup-test ## Run the property tests and the simulation of a shared database with new seeds
+# Run the property tests and the simulation of a shared database with new seeds.
+soak-models: setup-test
 	PROPTEST_RNG_SEED=$(SEED) $(RUN_TESTS) --lib
 	QUORATE_TEST_SIMULATIONS=40 $(SEEDED_TEST) --lib --show-output simulation::
 
-soak-faults: $(SOAK_TOOLS) ## Run the enumerated and random disasters, and lose a server at every step of a restore
+# Run the enumerated and random disasters, and lose a server at every step of a restore.
+soak-faults: $(SOAK_TOOLS)
 	$(SEEDED_TEST) --test it --ignored --show-output disaster::soak::
 	$(SEEDED_TEST) --test it --show-output nothing_acknowledged
 	$(SEEDED_TEST) --test it --ignored --show-output absent_at_any_step
 
-soak-incidents: $(SOAK_TOOLS) ## Inject each cause of an election ten times, and check that routine work raises no alarm
+# Inject each cause of an election ten times, and check that routine work raises no alarm.
+soak-incidents: $(SOAK_TOOLS)
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 cluster::incidents::
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 cluster::tolerance::
 
-soak-quota: $(SOAK_TOOLS) ## Fill small quotas with history, keys and leases, on every datastore and under Kubernetes
+# Fill small quotas with history, keys and leases, on every datastore and under Kubernetes.
+soak-quota: $(SOAK_TOOLS)
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 3 --skip comparison:: quota::
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 quota::comparison::
 
-soak-recovery: $(SOAK_TOOLS) ## Run the slow tests of the archive, of undelete and revert, of diverged databases and of Kubernetes restores
+# Run the slow tests of the archive, of undelete and revert, of diverged databases and of Kubernetes restores.
+soak-recovery: $(SOAK_TOOLS)
 	QUORATE_TEST_OPERATIONS=140 $(SEEDED_TEST) --test it recovery::model::
 	$(SEEDED_TEST) --test it --ignored --skip ::v3_ archive:: kit::database:: datastore::branches:: restore::kubernetes::
 
-soak-old-cluster: $(SOAK_TOOLS) ## Keep three servers with a week of backups under load for SOAK seconds, and operate on them
+# Keep three servers with a week of backups under load for SOAK seconds, and operate on them.
+soak-old-cluster: $(SOAK_TOOLS)
 	QUORATE_TEST_SOAK_SECONDS=$(SOAK) $(SEEDED_TEST) --test it --ignored --show-output old_cluster::
 
-soak-robustness: $(SOAK_TOOLS) checker ## Run etcd's robustness checker on every datastore
+# Run etcd's robustness checker on every datastore.
+soak-robustness: $(SOAK_TOOLS) checker
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 2 robustness::
 
-soak-upgrades: $(SOAK_TOOLS) outdated-etcd ## Upgrade from quorate 0.3.0 to 0.6.0, and between versions of etcd
+# Upgrade from quorate 0.3.0 to 0.6.0, and between versions of etcd.
+soak-upgrades: $(SOAK_TOOLS) outdated-etcd
 	scripts/build-released.sh 892be88e target/released/892be88e || [ $$? = 3 ]
 	scripts/build-released.sh 91174759 target/released/91174759 || [ $$? = 3 ]
 	scripts/build-released.sh 589f65bc target/released/589f65bc || [ $$? = 3 ]
 	scripts/build-released.sh a2f35463 target/released/a2f35463 || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it --ignored --show-output released::upgrade:: etcd_versions::
 
-soak-clients: $(SOAK_TOOLS) ## Import from a real kine, and serve a real CoreDNS
+# Import from a real kine, and serve a real CoreDNS.
+soak-clients: $(SOAK_TOOLS)
 	scripts/fetch-kine.sh target/tools/kine || [ $$? = 3 ]
 	scripts/fetch-coredns.sh target/tools/coredns || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it --ignored --show-output datastore::kine:: coredns
 
-soak-adopt: $(SOAK_TOOLS) test-root dist-test ## Adopt etcd under Kubernetes, Patroni, passwords and kills, and report the pauses
+# Adopt etcd under Kubernetes, Patroni, passwords and kills, and report the pauses.
+soak-adopt: $(SOAK_TOOLS) test-root dist-test
 	scripts/test-packages.sh target/tools/test-root target/tools/test-packages \
 	    etcd-server etcd-client patroni python3-etcd postgresql || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it --ignored --show-output --jobs 1 adopt::soak::
 
-soak-sql: $(SOAK_TOOLS) ## Run the tests of the SQL datastores with many more operations, kills and power losses
+# Run the tests of the SQL datastores with many more operations, kills and power losses.
+soak-sql: $(SOAK_TOOLS)
 	QUORATE_TEST_OPERATIONS=50000 QUORATE_TEST_KILLS=200 QUORATE_TEST_POWER_LOSSES=50 $(SEEDED_TEST) --test it --show-output datastore::
 
-soak-databases: $(SOAK_TOOLS) pypi ## Run the slow tests of shared databases
+# Run the slow tests of shared databases.
+soak-databases: $(SOAK_TOOLS) pypi
 	scripts/build-released.sh 47cd121d target/released/47cd121d || [ $$? = 3 ]
 	$(SEEDED_TEST) --test it --ignored --show-output datastore::soak:: datastore::auth::
 
-soak-versions: $(SOAK_TOOLS) ## Run the tests that depend on etcd's version on every supported version
+# Run the tests that depend on etcd's version on every supported version.
+soak-versions: $(SOAK_TOOLS)
 	$(SEEDED_TEST) --test it --include-ignored ::v3_
 
-soak-repeat: $(SOAK_TOOLS) ## Repeat the tests of startups, snapshots and restores for SOAK seconds
+# Repeat the tests of startups, snapshots and restores for SOAK seconds.
+soak-repeat: $(SOAK_TOOLS)
 	end=$$(( $$(date +%s) + $(SOAK) )); runs=0; \
 	while [ $$(date +%s) -lt $$end ]; do \
 	    $(RUN_TESTS) --test it launch:: snapshot:: restore::; \
@@ -207,14 +221,17 @@ soak-repeat: $(SOAK_TOOLS) ## Repeat the tests of startups, snapshots and restor
 
 CONTAINER_TEST = $(SEEDED_TEST) --test containers --ignored --show-output
 
-soak-pods: setup-test embedded container-tools ## Run the slow tests of the Helm chart on a real kubelet
+# Run the slow tests of the Helm chart on a real kubelet.
+soak-pods: setup-test embedded container-tools
 	$(CONTAINER_TEST) --skip compose::
 
-soak-compose: setup-test embedded pypi ## Run the tests of the image and the Compose files under podman
+# Run the tests of the image and the Compose files under podman.
+soak-compose: setup-test embedded pypi
 	scripts/test-host.sh tools target/tools/podman || [ $$? = 3 ]
 	$(CONTAINER_TEST) compose::
 
-soak-release: setup-test release test-root pypi ## Run and install a release: on glibc 2.28, under qemu, as an RPM and with altered files
+# Run and install a release: on glibc 2.28, under qemu, as an RPM and with altered files.
+soak-release: setup-test release test-root pypi
 	scripts/conda.sh target/tools/glibc sysroot_linux-64=2.28 sysroot_linux-aarch64=2.28 || [ $$? = 3 ]
 	scripts/conda.sh target/tools/actionlint actionlint || [ $$? = 3 ]
 	scripts/conda.sh target/tools/helm kubernetes-helm=4 || [ $$? = 3 ]
@@ -271,7 +288,7 @@ embedded: pinned-etcd test-build
 test-build: setup
 	cargo test --locked --no-run --features fault-injection
 
-# Builds the archive and the package for the installation tests, as `make dist` does, but from the test executable.
+# Builds the tarball and the package for the installation tests, as `make dist` does, but from the test executable.
 dist-test: embedded
 	packaging/setup.sh dist
 	packaging/dist.sh target/embedded/quorate target/dist/test 1
