@@ -59,6 +59,7 @@ pages() { # DIR
     cp README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE config.yaml.example "$1/"
     cp -r systemd "$1/"
     cp -r docs/. "$1/docs/"
+    packaging/moved-pages.sh markdown "$1/docs"
     cp -r "$site" "$1/manual"
     cp tests/README.md "$1/tests/"
     cp -rL packaging/monitoring "$1/monitoring"

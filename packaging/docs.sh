@@ -20,12 +20,11 @@ stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 src=$stage/src
 mkdir -p "$src/project/tests" "$src/project/packaging"
-# This leaves out the pages at the top of docs/, which only serve the links in released alert rules.
-cp -r docs/*/ "$src/"
-cp docs/README.md "$src/index.md"
+cp -r docs/. "$src/"
+mv "$src/README.md" "$src/index.md"
 # A book cannot link to anything above its root, so the files that the manual links to go into project/.
 find "$src" -name '*.md' -exec sed -i 's|](\.\./\.\./|](../project/|g' {} +
-sed -i 's|](\.\./|](project/|g' "$src/index.md"
+sed -i 's|](\.\./|](project/|g' "$src"/*.md
 cp README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE config.yaml.example "$src/project/"
 cp -r systemd "$src/project/"
 cp tests/README.md "$src/project/tests/"
@@ -58,5 +57,6 @@ smart-punctuation = false
 input-404 = ""
 print.enable = false
 BOOK
+packaging/moved-pages.sh redirects >>"$stage/book.toml"
 MDBOOK_LOG=warn "$mdbook" build --dest-dir "$out" "$stage"
 echo "docs: $out/index.html" >&2

@@ -7,16 +7,17 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use quorate_config::options::{OPTIONS, OptionScope, OptionSpec};
 
 use crate::kit::skip;
 
-fn root() -> &'static Path {
+pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn pages(dir: &Path) -> Vec<PathBuf> {
+pub fn pages(dir: &Path) -> Vec<PathBuf> {
     files(dir, &["md"])
 }
 
@@ -77,7 +78,7 @@ pub fn commands_of_section(page: &str, heading: &str) -> Vec<String> {
     let text = fs::read_to_string(root().join(page)).unwrap();
     let mut is_code = false;
     let is_typed = |line: &&str| {
-        is_code ^= line.starts_with("```");
+        is_code ^= line.trim_start().starts_with("```");
         !is_code
     };
     let lines = section(&text, heading).filter(is_typed);
@@ -112,7 +113,7 @@ pub fn blocks_of_section(page: &str, heading: &str, language: &str) -> Vec<Strin
 }
 
 /// The anchors of the headings, as forges make them.
-fn anchors(text: &str) -> BTreeSet<String> {
+fn anchors(text: &str) -> Vec<String> {
     let headings = prose(text).into_iter().filter(|line| line.starts_with('#'));
     let anchor = |line: &str| {
         let kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
@@ -122,8 +123,11 @@ fn anchors(text: &str) -> BTreeSet<String> {
     headings.map(anchor).chain(explicit).collect()
 }
 
+/// Checks whether `page` exists, and has `anchor` exactly once. A link to a repeated anchor leads to its first
+/// occurrence, which changes as soon as a section is added above it.
 fn exists(page: &Path, anchor: &str) -> bool {
-    page.exists() && (anchor.is_empty() || fs::read_to_string(page).is_ok_and(|text| anchors(&text).contains(anchor)))
+    let is_unique = |text: String| anchors(&text).iter().filter(|found| *found == anchor).count() == 1;
+    page.exists() && (anchor.is_empty() || fs::read_to_string(page).is_ok_and(is_unique))
 }
 
 /// Relative links of the pages below `dir` that lead nowhere.
@@ -151,6 +155,15 @@ fn each_link_leads_somewhere() {
     assert_eq!(broken_links(root()), Vec::<String>::new());
 }
 
+#[test]
+fn link_to_repeated_anchor_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let page = "## New\n\n### Fixes\n\n## Old\n\nSee [the fixes](#fixes) and [the news](#new).\n\n### Fixes\n";
+    fs::write(dir.path().join("page.md"), page).unwrap();
+
+    assert_eq!(broken_links(dir.path()), ["page.md: #fixes"]);
+}
+
 /// Messages, alert rules, comments and sample files name pages by their path in the repository.
 #[test]
 fn paths_in_messages_and_alert_rules_lead_to_current_pages() {
@@ -162,9 +175,8 @@ fn paths_in_messages_and_alert_rules_lead_to_current_pages() {
         let paths = words.map(|word| word.trim_start_matches("../").trim_end_matches('.'));
         for target in paths.filter(|word| word.starts_with("docs/") && word.contains(".md")) {
             let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
-            let is_pointer = Path::new(path).parent() == Some(Path::new("docs")) && path != "docs/README.md";
             count += 1;
-            if is_pointer || !exists(&root().join(path), anchor) {
+            if !exists(&root().join(path), anchor) {
                 broken.push(format!("{}: {target}", file.display()));
             }
         }
@@ -173,27 +185,71 @@ fn paths_in_messages_and_alert_rules_lead_to_current_pages() {
     assert_eq!(broken, Vec::<String>::new());
 }
 
-/// Operators keep running the alert rules of earlier releases.
+/// The pages that released versions name in messages and alert rules, each with the anchors that they name.
+const RELEASED_LINKS: &[(&str, &str)] = &[
+    ("backup/existing-etcd.md", "if-etcd-comes-back-empty-or-older"),
+    ("backup/s3.md", "see-what-is-at-risk"),
+    ("backup/snapshots.md", "check-the-archive if-a-drill-fails"),
+    ("clients.md", "on-another-machine"),
+    ("datastore-recovery.md", "copies-differ"),
+    ("datastore-sqlite.md", ""),
+    ("disaster-recovery.md", "certificates-have-expired database-full disk-full-or-read-only the-quorum-is-lost"),
+    ("disaster-recovery.md", "members-differ-in-their-data one-server-is-lost slow-cluster-leader-changes"),
+    ("disaster-recovery.md", "snapshots-or-uploads-fail"),
+    ("errors.md", ""),
+    ("etcd-settings.md", ""),
+    ("external-etcd.md", "if-etcd-comes-back-empty-or-older"),
+    ("import-kine.md", ""),
+    ("metrics.md", ""),
+    ("migrate.md", ""),
+    ("migrate/etcd.md", ""),
+    ("migrate/kine.md", ""),
+    ("monitoring.md", ""),
+    ("operate/monitoring.md", "problems"),
+    ("point-in-time-reference.md", "gaps"),
+    ("point-in-time.md", "check-the-archive"),
+    ("recover/copies.md", "a-machine-came-back-from-an-older-image"),
+    ("recover/lost-servers.md", "one-server-is-lost the-quorum-is-lost"),
+    ("recover/restore.md", ""),
+    ("recover/symptoms.md", "certificates-have-expired database-full disk-full-or-read-only"),
+    ("recover/symptoms.md", "members-differ-in-their-data slow-cluster-leader-changes snapshots-or-uploads-fail"),
+    ("reference/backup-rules.md", "gaps"),
+    ("reference/errors.md", ""),
+    ("reference/etcd-settings.md", ""),
+    ("runbook.md", "it-is-slow-or-the-leader-changes nospace snapshots-or-uploads-fail"),
+    ("runbook.md", "the-disk-is-full-or-read-only"),
+    ("sql/recovery.md", "copies-differ"),
+    ("start/clients.md", "on-another-machine"),
+    ("undo.md", ""),
+];
+
+/// Returns each released link as a page and an anchor, which may be empty.
+fn released_links() -> impl Iterator<Item = (&'static str, &'static str)> {
+    RELEASED_LINKS.iter().flat_map(|(page, anchors)| anchors.split(' ').map(move |anchor| (*page, anchor)))
+}
+
+/// Asserts that every released link leads somewhere in `docs`, which is a packaged copy of the manual.
+#[track_caller]
+pub fn assert_released_links_work(docs: &Path) {
+    for (page, anchor) in released_links() {
+        assert!(exists(&docs.join(page), anchor), "{page}#{anchor} needs a row in packaging/moved-pages.txt");
+    }
+}
+
+/// Operators keep running the alert rules of earlier releases, so the packaged manual must serve their links.
 #[test]
 fn links_in_released_alert_rules_still_work() {
-    for (page, headings) in [
-        ("clients.md", "on-another-machine"),
-        ("datastore-recovery.md", "copies-differ"),
-        ("disaster-recovery.md", "certificates-have-expired database-full disk-full-or-read-only the-quorum-is-lost"),
-        ("disaster-recovery.md", "members-differ-in-their-data one-server-is-lost slow-cluster-leader-changes"),
-        ("disaster-recovery.md", "snapshots-or-uploads-fail"),
-        ("external-etcd.md", "if-etcd-comes-back-empty-or-older"),
-        ("metrics.md", ""),
-        ("monitoring.md", ""),
-        ("point-in-time-reference.md", "gaps"),
-        ("point-in-time.md", "check-the-archive"),
-        ("runbook.md", "it-is-slow-or-the-leader-changes nospace snapshots-or-uploads-fail"),
-        ("runbook.md", "the-disk-is-full-or-read-only"),
-    ] {
-        for anchor in headings.split(' ') {
-            assert!(exists(&root().join("docs").join(page), anchor), "{page}#{anchor}");
-        }
-    }
+    let dir = tempfile::tempdir().unwrap();
+    let docs = dir.path().join("docs");
+    assert!(Command::new("cp").arg("-r").arg(root().join("docs")).arg(&docs).status().unwrap().success());
+    // The copy lacks the files outside the manual, such as the changelog.
+    let outside_links = BTreeSet::from_iter(broken_links(&docs));
+
+    let script = root().join("packaging/moved-pages.sh");
+    assert!(Command::new(script).arg("markdown").arg(&docs).status().unwrap().success());
+
+    assert_released_links_work(&docs);
+    assert_eq!(BTreeSet::from_iter(broken_links(&docs)), outside_links);
 }
 
 /// The site only contains the pages that the index lists, and the internals.
@@ -201,7 +257,7 @@ fn links_in_released_alert_rules_still_work() {
 fn index_lists_every_page() {
     let docs = root().join("docs");
     let index = fs::read_to_string(docs.join("README.md")).unwrap();
-    for page in pages(&docs).iter().filter(|page| page.parent() != Some(&docs)) {
+    for page in pages(&docs).iter().filter(|page| **page != docs.join("README.md")) {
         let path = page.strip_prefix(&docs).unwrap();
         assert!(
             path.starts_with("internals") || index.contains(&format!("]({})", path.display())),
@@ -233,6 +289,13 @@ fn each_link_in_the_site_leads_somewhere() {
     }
     assert!(all.len() > 40);
     assert_eq!(broken, Vec::<String>::new());
+
+    for (page, anchor) in released_links() {
+        let text = fs::read_to_string(site.join(page).with_extension("html")).expect(page);
+        let has_heading = text.contains(&format!("id=\"{anchor}\""));
+        let has_redirect = text.contains(&format!("\"#{anchor}\":"));
+        assert!(anchor.is_empty() || has_heading || has_redirect, "{page}#{anchor}");
+    }
 }
 
 fn option(spec: &OptionSpec) -> String {
