@@ -169,7 +169,7 @@ groups:
           summary: "etcd has come back with older data."
           description: >-
             The backups have writes that it lacks. To recover them or to accept the loss, run `quorate status`.
-          runbook: docs/recover/copies.md#a-machine-came-back-from-an-older-image
+          runbook: docs/recover/copies.md#a-machine-came-back-from-an-older-disk-image
 
       - alert: QuorateRestoreBlocked
         expr: >-
@@ -182,7 +182,7 @@ groups:
           summary: "A restore from the bucket on a new machine would ask or refuse."
           description: >-
             An unattended recovery would fail. To see the cause and the command that removes it, run `quorate status`.
-          runbook: docs/reference/backup-rules.md#two-heads
+          runbook: docs/recover/copies.md#choose-between-timelines
 
       - alert: QuorateCopiesDiffer
         expr: max by (cluster) (quorate_copies_differ) == 1

@@ -7,11 +7,11 @@ use crate::archive::wait_restorable;
 use crate::install::machine::Machine;
 use crate::kit::s3::Store;
 use crate::kit::{Etcd, Node, Ran};
-use crate::pages::{broken_links, commands_of_section as commands};
+use crate::pages::{assert_released_links_work, broken_links, commands_of_section as commands};
 
 /// What is typed on an installed server, in this order.
 const TYPED: [(&str, &str); 9] = [
-    ("docs/start/install.md", "First start"),
+    ("docs/start/single-server.md", "Start a single server"),
     ("docs/reference/configuration.md", "Configuration"),
     ("docs/backup/snapshots.md", "Snapshots"),
     ("README.md", "Take snapshots"),
@@ -39,15 +39,16 @@ fn what_the_pages_say_about_installing_works_word_by_word() {
         follow("/clone", page, heading, "");
     }
     assert_eq!(broken_links(&machine.tree.root().join("usr/share/doc/quorate")), Vec::<String>::new());
+    assert_released_links_work(&machine.tree.root().join("usr/share/doc/quorate/docs"));
     machine.must("test -s /usr/share/doc/quorate/manual/recover/lost-servers.html");
     follow("/dist", "docs/start/install.md", "Uninstall", "apt-get");
 
-    follow("/dist", "docs/start/install.md", "With the archive", "");
-    follow("/dist", "docs/start/install.md", "First start", "");
+    follow("/dist", "docs/start/install.md", "With the tarball", "");
+    follow("/dist", "docs/start/single-server.md", "Start a single server", "");
     assert_eq!(broken_links(&machine.tree.root().join("dist")), Vec::<String>::new());
     follow("/dist", "docs/start/install.md", "Uninstall", "quorate-uninstall.sh");
     follow("/dist", "docs/start/install.md", "With the package", "");
-    machine.must("quorate status");
+    follow("/dist", "docs/start/single-server.md", "Start a single server", "");
 }
 
 #[test]

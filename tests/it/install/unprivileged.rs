@@ -2,11 +2,10 @@
 
 use crate::install::machine::Machine;
 
-/// Returns the indented blocks in the manual's section on running without root.
+/// Returns the indented blocks in the manual's page on running without root.
 fn documented_blocks() -> Vec<String> {
-    let page = include_str!("../../../docs/start/install.md");
-    let section = page.split("\n## Run without root\n").nth(1).unwrap().split("\n## ").next().unwrap();
-    let blocks = section.split("\n\n").filter(|block| block.starts_with("    "));
+    let page = include_str!("../../../docs/operate/without-root.md");
+    let blocks = page.split("\n\n").filter(|block| block.starts_with("    "));
     blocks.map(|block| block.lines().flat_map(|line| [&line[4..], "\n"]).collect()).collect()
 }
 

@@ -227,7 +227,7 @@ pub const EVENTS: &[(&str, &str)] = &[
     ),
     (
         "other-timeline",
-        "There are backups that may be from this cluster, but are not in its history. `quorate backups` lists them.",
+        "There are backups that may be from this cluster, but are on a competing timeline. `quorate backups` lists them.",
     ),
     (
         "foreign-snapshots",
@@ -252,10 +252,13 @@ pub const EVENTS: &[(&str, &str)] = &[
         "archive-base-saved",
         "The server has saved a snapshot at `revision`, onto which archived changes can be replayed.",
     ),
-    ("archive-users-uploaded", "The server has uploaded the base `name`, because users or roles have changed."),
+    (
+        "archive-users-uploaded",
+        "The server has uploaded the base snapshot `name`, because users or roles have changed.",
+    ),
     (
         "archive-users-unknown",
-        "For two minutes, etcd's auth revision could not be read, so changes to users and roles do not cause a new base.",
+        "For two minutes, etcd's auth revision could not be read, so changes to users and roles do not cause a new base snapshot.",
     ),
     ("archive-skipped", "The archive has a gap from the revision `after` to `revision`."),
     (
@@ -265,7 +268,7 @@ pub const EVENTS: &[(&str, &str)] = &[
     ("archive-forked", "The backups have writes that etcd lacks, so the archive continues on a new `timeline`."),
     (
         "archive-file-ignored",
-        "The archive has a segment or a base that is not used, because it has no valid signature.",
+        "The archive has a segment or a base snapshot that is not used, because it has no valid signature.",
     ),
     ("archive-uploader-changed", "This server has started or stopped uploading the archive, as `is_uploading` shows."),
     ("archive-upload-incomplete", "The server is stopping, and the bucket may lack its newest changes."),
