@@ -27,7 +27,10 @@ fn the_bucket_and_the_token_restore_every_write_after_a_total_loss() {
     let store = Store::start();
     // Another cluster writes to the same folder, and has the newest changes.
     let mut stranger = uploading(Node::new(&Etcd::usual()), &store);
-    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store));
+    // A second server also uploads while a segment is later than a sixth of this interval, which on a busy machine
+    // would be all the time with the usual interval of the tests.
+    let patient = |node| uploading(node, &store).env("QUORATE_TEST_ARCHIVE_LIST_MS", "15000");
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(patient);
     cluster.start_ready();
     let writer = Writer::start(cluster.all(Node::access), 17);
     let uploaders = |nodes: &[Node]| {
