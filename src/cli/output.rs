@@ -84,6 +84,29 @@ pub(super) fn is_quiet() -> bool {
     QUIET.load(Ordering::Relaxed)
 }
 
+/// True if `--verbose` was given.
+static VERBOSE: AtomicBool = AtomicBool::new(false);
+
+/// The flag of the commands that leave details out of their text by default.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub(super) struct Verbosity {
+    /// Also show IDs, revisions and the steps that succeeded
+    #[arg(long, short)]
+    verbose: bool,
+}
+
+impl Verbosity {
+    /// Makes [`is_verbose`] follow the flag from now on.
+    pub(super) fn apply(self) {
+        VERBOSE.store(self.verbose, Ordering::Relaxed);
+    }
+}
+
+/// Checks whether `--verbose` was given.
+pub(super) fn is_verbose() -> bool {
+    VERBOSE.load(Ordering::Relaxed)
+}
+
 static FAILURES_AS_JSON: AtomicBool = AtomicBool::new(false);
 
 /// Prints failures as JSON from now on, one object per line.
@@ -133,7 +156,7 @@ pub(super) fn width(text: &str) -> usize {
     console::strip_ansi_codes(text).width()
 }
 
-/// Splits `text` into words. A command counts as one word, and so does a quoted path that contains spaces.
+/// Splits `text` into words. A command counts as one word, and so do a time and a quoted path that contains spaces.
 fn split_keeping_commands(text: &str) -> Vec<&str> {
     let mut commands = find_commands(text).into_iter().peekable();
     let mut words = Vec::new();
@@ -142,7 +165,7 @@ fn split_keeping_commands(text: &str) -> Vec<&str> {
         while commands.next_if(|command| command.end <= at).is_some() {}
         let word = &text[start..at];
         let is_in_command = commands.peek().is_some_and(|command| command.contains(&at));
-        if is_in_command || is_open_path(word) {
+        if is_in_command || is_open_path(word) || belong_together(word, &text[at + space.len()..]) {
             continue;
         }
         words.push(word);
@@ -151,6 +174,15 @@ fn split_keeping_commands(text: &str) -> Vec<&str> {
     words.push(&text[start..]);
     words.retain(|word| !word.is_empty());
     words
+}
+
+/// Checks whether `rest` continues the time, as in `2026-03-02 14:03:07 +01:00`, or the label that `word` has begun.
+fn belong_together(word: &str, rest: &str) -> bool {
+    let is_clock = |text: &str| matches!(text.as_bytes(), [b'0'..=b'2', b'0'..=b'9', b':', b'0'..=b'5', ..]);
+    let continues_time = word.ends_with(|c: char| c.is_ascii_digit())
+        && word.contains('-')
+        && is_clock(rest.strip_prefix(['+', '-']).unwrap_or(rest));
+    continues_time || word == "(code:"
 }
 
 /// Checks whether `word` ends inside a quoted path. An escaped quote, as in `'/it'\''s'`, does not close the path.
@@ -169,7 +201,9 @@ pub(super) fn wrap_text(text: &str, indent: usize, width: usize) -> String {
             lines.push(String::new());
         }
         // Drop the period after a command, so that it is not copied along with the command.
+        let ends_with_command = |word: &&str| word.contains("'/") || !find_commands(word).is_empty();
         let command = word.strip_suffix('.').filter(|word| word.contains(' ') && !word.ends_with(['`', ')']));
+        let command = command.filter(ends_with_command);
         if let Some(line) = lines.last_mut() {
             line.push_str(if line.is_empty() { "" } else { " " });
             line.push_str(command.unwrap_or(word));
@@ -189,8 +223,8 @@ pub(super) fn format_next_step(next: &str, indent: usize) -> String {
     format_advice(&format!("next: {next}"), indent)
 }
 
-/// Formats advice as lines that are indented by `indent`, with each command below the text that introduces it. Commands
-/// are never wrapped, so that they can be copied.
+/// Formats advice as lines that are indented by `indent`. Each command ends its line, and goes below the text that
+/// introduces it unless both fit into one line. Commands are never wrapped, so that they can be copied.
 pub(super) fn format_advice(advice: &str, indent: usize) -> String {
     let mut lines = String::new();
     let mut add_line = |line: &str| {
@@ -205,8 +239,14 @@ pub(super) fn format_advice(advice: &str, indent: usize) -> String {
         match part {
             NextStepPart::Text(words) | NextStepPart::Inline(words) => text.push_str(&words),
             NextStepPart::Command(command) => {
-                add_line(&wrap_text(&std::mem::take(&mut text), indent, DEFAULT_WIDTH));
-                add_line(&format!("  {command}"));
+                let introduction = std::mem::take(&mut text);
+                let line = format!("{} {command}", introduction.trim());
+                if introduction.ends_with(':') && !line.contains('\n') && indent + width(&line) <= DEFAULT_WIDTH {
+                    add_line(&line);
+                } else {
+                    add_line(&wrap_text(&introduction, indent, DEFAULT_WIDTH));
+                    add_line(&format!("  {command}"));
+                }
             }
         }
     }
@@ -485,5 +525,12 @@ mod tests {
         );
         assert!(narrow.lines().all(|line| output::width(line) <= 50), "{narrow}");
         assert_eq!(table(&head, &rows, true, Some(20)), None);
+    }
+
+    #[test]
+    fn times_are_never_split() {
+        let text = "Restored the snapshot of 2026-03-02 14:03:07.412 -01:00. Start it (code: no-quorum)";
+        let expected = "Restored the snapshot of\n2026-03-02 14:03:07.412 -01:00.\nStart it (code: no-quorum)";
+        assert_eq!(wrap_text(text, 0, 36), expected);
     }
 }

@@ -35,8 +35,6 @@ pub(super) fn role_word(role: MemberRole, datastore: Datastore) -> &'static str 
 
 /// Returns the size of the cluster in `status`, and the failures that it tolerates. Stale information has its age.
 pub(super) fn status_summary(status: &ServerStatus) -> String {
-    let seen = status.servers_seen.as_deref().and_then(clock::parse_rfc3339).map(clock::unix_seconds);
-    let old = seen.and_then(|seen| staleness_prefix(seen, clock::unix_seconds(clock::now())));
     let is_lost = status.problems.iter().any(|problem| problem.code == ErrorCode::NoQuorum);
     let is_shared = status.datastore.is_shared();
     let what = if status.size.has_quorum || is_lost {
@@ -47,7 +45,13 @@ pub(super) fn status_summary(status: &ServerStatus) -> String {
     } else {
         format!("{}; this server cannot determine whether they have a quorum", format_member_counts(status.size))
     };
-    old.unwrap_or_default() + &what
+    staleness(status).unwrap_or_default() + &what
+}
+
+/// Returns a prefix with the age of the information about the other servers, unless that information is fresh.
+pub(super) fn staleness(status: &ServerStatus) -> Option<String> {
+    let seen = clock::parse_rfc3339(status.servers_seen.as_deref()?)?;
+    staleness_prefix(clock::unix_seconds(seen), clock::unix_seconds(clock::now()))
 }
 
 /// Formats the servers in `status`, without a summary.
@@ -85,7 +89,7 @@ fn display_name(server: &ServerView) -> String {
 }
 
 /// Returns a sentence about the part of a server's state that its row cannot show.
-fn server_note(server: &ServerView) -> Option<String> {
+pub(super) fn server_note(server: &ServerView) -> Option<String> {
     let name = display_name(server);
     if server.is_unmanaged {
         return Some(format!("quorate does not run {name}; to change that, run quorate adopt there"));

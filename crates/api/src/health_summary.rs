@@ -3,6 +3,7 @@
 
 use quorate_base::error::ErrorCode;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
+use quorate_plan::incident::{Incident, IncidentCause};
 
 use crate::members::MemberRole;
 use crate::status::{GoodSnapshot, ServerStatus};
@@ -79,19 +80,37 @@ impl HealthSummary {
     pub const fn has_backup(&self) -> bool {
         self.snapshot.is_some() || self.upload.is_some() || self.restorable_from_ms.is_some()
     }
+
+    /// Checks whether a summary should mention `incident`. An unknown cause would only distract from a problem that
+    /// names the absent servers.
+    #[must_use]
+    pub fn shows(&self, incident: &Incident) -> bool {
+        let explains = |problem: &HealthProblem| {
+            matches!(problem.code, ErrorCode::NoQuorum | ErrorCode::NoFailureTolerated | ErrorCode::MemberUnreachable)
+        };
+        incident.cause != IncidentCause::Unknown || !self.causes.iter().any(explains)
+    }
 }
 
-/// Merges each unreachable member into the problem with the quorum, if that problem's advice already covers it.
+/// Checks whether `problem` is an unreachable member, and `cause` is a problem with the quorum whose advice covers it.
+fn covers(cause: &HealthProblem, problem: &HealthProblem) -> bool {
+    matches!(cause.code, ErrorCode::NoQuorum | ErrorCode::NoFailureTolerated)
+        && problem.code == ErrorCode::MemberUnreachable
+        && !problem.actions.is_empty()
+        && problem.actions.iter().all(|action| cause.actions.contains(action))
+}
+
+/// Checks whether `problem` only adds a detail to another of the `problems`.
+#[must_use]
+pub fn is_consequence(problem: &HealthProblem, problems: &[HealthProblem]) -> bool {
+    problems.iter().any(|cause| covers(cause, problem))
+}
+
+/// Appends the message of each consequence to the message of its cause.
 fn merge_consequences(problems: &[HealthProblem]) -> Vec<HealthProblem> {
     let mut causes: Vec<HealthProblem> = Vec::new();
     for problem in problems {
-        let covers = |cause: &&mut HealthProblem| {
-            matches!(cause.code, ErrorCode::NoQuorum | ErrorCode::NoFailureTolerated)
-                && problem.code == ErrorCode::MemberUnreachable
-                && !problem.actions.is_empty()
-                && problem.actions.iter().all(|action| cause.actions.contains(action))
-        };
-        match causes.iter_mut().find(covers) {
+        match causes.iter_mut().find(|cause| covers(cause, problem)) {
             Some(cause) => cause.message = format!("{}. {}", cause.message, problem.message),
             None => causes.push(problem.clone()),
         }
@@ -113,7 +132,9 @@ fn describe_writes(status: &ServerStatus) -> &'static str {
     let may_hang = stalled.iter().any(|node| *node == status.node || is_leader(node))
         || (!stalled.is_empty() && status.size.reachable < status.size.quorum + stalled.len());
 
-    if has_any(&[NoQuorum, EtcdNotServing, AlarmNoSpace, AlarmCorrupt, OperationUndecided]) {
+    if has_any(&[NoQuorum, EtcdNotServing]) {
+        "clients cannot write to or read from this server"
+    } else if has_any(&[AlarmNoSpace, AlarmCorrupt, OperationUndecided]) {
         "clients cannot write to this server"
     } else if status.condition() == HealthCondition::Unhealthy {
         "clients cannot rely on this server"

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, Diagnostic as _, ErrorCode, ServiceVerb};
+use quorate_base::host::container_runtime;
 use quorate_base::text::escape_control;
 use quorate_base::version::EtcdVersion;
 
@@ -323,17 +324,13 @@ fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> He
     let log = AdvisedAction::service(ServiceVerb::Log);
 
     if down.iter().any(|server| server.member.is_unmanaged) {
-        let message = format!(
-            "this server has no quorum and cannot serve requests: etcd has no leader, and {names} {} \
-            not responding",
-            in_words("is", "are")
-        );
+        let message = format!("this server has no quorum, because {names} {} not responding", in_words("is", "are"));
         return problem(HealthCondition::Unhealthy, ErrorCode::NoQuorum, message, unmanaged_step(down));
     }
 
     let (seen, next) = match silent.first().map(|first| format!("on {first}: {}", check_service(first))) {
         None => (
-            format!("the other servers that respond ({}) have no leader either", listed(&running)),
+            format!("etcd has no leader, here or on {}", listed(&running)),
             format!(
                 "wait a few seconds for a leader election. If there is still no leader, check the log on each \
                  server: {log}"
@@ -350,17 +347,24 @@ fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> He
         Some(look) => (
             format!("{names} {} not responding", in_words("is", "are")),
             format!(
-                "check whether {} ({look}). If only this server is cut off from the network, wait for it to reconnect \
-                 automatically. Reset this server only if {} permanently lost: {reset}",
-                in_words("it is running", "they are running"),
+                "{}. If {} permanently lost, run this here: {reset}. If this server may only be cut off from the \
+                 network, wait instead, and check {look}",
+                start_step(&silent),
                 if silent.len() == 2 { "both are" } else { in_words("it is", "they are") }
             ),
         ),
     };
 
-    let message = format!("this server has no quorum and cannot serve requests: etcd has no leader, and {seen}");
+    let message = format!("this server has no quorum, because {seen}");
     let actions = silent.iter().map(|node| check_service(node)).chain([if silent.is_empty() { log } else { reset }]);
     problem(HealthCondition::Unhealthy, ErrorCode::NoQuorum, message, Advice::new(next, actions))
+}
+
+/// Returns the sentence that asks for the `silent` servers to be started.
+fn start_step(silent: &[&str]) -> String {
+    let step = format!("start quorate on {}", listed(silent));
+    // The command that starts a container also restarts it, which would stop a server that is only cut off.
+    if container_runtime().is_some() { step } else { format!("{step}: {}", AdvisedAction::service(ServiceVerb::Start)) }
 }
 
 /// Returns the next step if some of the servers that are `down` have not been adopted.
@@ -386,9 +390,9 @@ fn restore_redundancy_step(down: &[&ObservedServer], invocation: &CliInvocation)
         Some(first) => {
             let remove = invocation.action(&["member", "remove", first]).when(ActionCondition::ServersLost);
             let text = format!(
-                "start {}, or restore network connectivity (on {first}: {}). If the server is permanently lost, remove \
-                 it: {remove}",
-                listed(&silent),
+                "{}. If {first} is permanently lost, remove it: {remove}. If it may only be cut off from the network, \
+                 check on {first}: {}",
+                start_step(&silent),
                 check_service(first)
             );
             Advice::new(text, silent.iter().map(|node| check_service(node)).chain([remove]))
@@ -705,13 +709,18 @@ mod tests {
         assert_eq!(message, "the clock on node2 is 2.5 s behind this server's clock");
     }
 
-    /// Regression test. A partitioned server used to suggest a reset first, which took the cluster over from the
-    /// majority.
+    /// A reset on a partitioned server takes the cluster over from the majority, so it is never the first advice.
     #[test]
-    fn on_a_server_that_is_cut_off_the_network_is_checked_before_a_reset() {
+    fn reset_is_only_advised_for_lost_servers_and_with_a_warning_about_the_network() {
         let found = assess(&servers("xvv"), HEARTBEAT, &CliInvocation::default()).remove(0);
         let next = found.next.unwrap();
-        let order = ["on node2: systemctl status quorate-server", "network", "wait", "quorate restore"];
+        let order = [
+            "systemctl start quorate-server",
+            "permanently lost",
+            "quorate restore",
+            "network, wait",
+            "check on node2",
+        ];
         let places = order.map(|part| next.find(part).unwrap_or_else(|| panic!("{part} in {next}")));
         assert!(places.is_sorted(), "{next}");
     }

@@ -15,7 +15,7 @@ use quorate_server::http::render_metrics;
 use quorate_server::launcher::doctor::health_rows;
 use serde_json::json;
 
-use super::table;
+use super::brief;
 
 /// Returns the status of a server that has run for years, and whose only backup is its archive.
 fn status_of(facts: &ServerFacts) -> ServerStatus {
@@ -44,7 +44,7 @@ fn status_of(facts: &ServerFacts) -> ServerStatus {
 /// Returns the output of `status`, `doctor` and the overview, in lowercase and without line breaks.
 fn outputs(status: &ServerStatus) -> [String; 3] {
     let overview = quorate_dashboard::render_summary(status, true, 0).1.into_string();
-    [table::render(status, 80, false), format!("{:?}", health_rows(status)), overview]
+    [brief::render(status), format!("{:?}", health_rows(status)), overview]
         .map(|text| text.to_lowercase().split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
@@ -94,9 +94,12 @@ fn every_presenter_gives_the_same_verdict() {
         assert_eq!(overview.contains("last snapshot failed"), facts.snapshot_failures > 0, "{overview}");
         let metrics = render_metrics(&status, |_| ()).unwrap();
         let is_set = |name: &str| metrics.lines().any(|line| line.starts_with(&format!("quorate_{name} 1")));
-        for (condition, label, class) in
-            [("healthy", "healthy", "good"), ("degraded", "degraded", "attention"), ("unhealthy", "not", "broken")]
-        {
+        let is_down = table.contains("no-quorum");
+        for (condition, label, class) in [
+            ("healthy", "healthy", "good"),
+            ("degraded", "degraded", "attention"),
+            ("unhealthy", if is_down { "down" } else { "not" }, "broken"),
+        ] {
             let is_current = is_set(&format!("health{{condition=\"{condition}\"}}"));
             assert_eq!(console::strip_ansi_codes(table).starts_with(&format!("health {label}")), is_current, "{table}");
             assert_eq!(overview.contains(&format!("answer {class}")), is_current, "{overview}");
@@ -128,4 +131,25 @@ fn every_presenter_counts_the_other_servers() {
     let all @ [table, _, overview] = &outputs(&status);
     assert!(all.iter().all(|text| !text.contains(" yet")), "{all:#?}");
     assert!(table.contains("48% of") && overview.contains("48% of"), "{all:#?}");
+}
+
+#[test]
+fn healthy_status_is_short() {
+    let text = brief::render(&status_of(&ServerFacts::default()));
+    assert!(text.lines().count() <= 6 && !text.contains("revision"), "{text}");
+}
+
+#[test]
+fn commands_for_an_outage_are_within_the_first_five_lines() {
+    for (states, commands) in [
+        ("xvv", ["systemctl start quorate-server", "quorate restore"].as_slice()),
+        ("VxV", ["systemctl start quorate-server"].as_slice()),
+    ] {
+        let mut facts = ServerFacts { heartbeat: std::time::Duration::MAX, ..ServerFacts::default() };
+        without_servers(&mut facts, states);
+
+        let text = brief::render(&status_of(&facts));
+        let top = text.lines().take(5).collect::<Vec<_>>().join("\n");
+        assert!(commands.iter().all(|command| top.contains(command)), "{text}");
+    }
 }

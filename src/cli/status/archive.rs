@@ -1,4 +1,4 @@
-//! Describes the archive of changes for the table of `quorate status`.
+//! Describes the archive of changes for `quorate status --verbose`.
 
 use quorate_api::archive::{ArchiveStatus, ArchiveStoreStatus};
 use quorate_base::text::{escape_control, format_bytes, short_age};

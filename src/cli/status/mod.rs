@@ -4,9 +4,14 @@
 #[cfg(test)]
 mod agreement;
 mod archive;
+mod backups;
+mod brief;
+mod details;
 mod encryption;
+mod findings;
+mod old_data;
+mod rows;
 mod summary;
-mod table;
 
 use std::time::Duration;
 
@@ -41,7 +46,7 @@ pub(super) struct StatusArgs {
     /// full
     #[arg(long)]
     ready: bool,
-    /// Also show the processes, URLs, IDs, old data and all incidents
+    /// Also show the members, IDs, revisions, processes, old data and all incidents
     #[arg(long, short)]
     verbose: bool,
     /// Output format
@@ -68,7 +73,8 @@ pub(super) fn run(given: &RawOptions, args: &StatusArgs) -> Result<AppExitCode, 
     let status = ServerStatus { health: status.condition(), ..status };
     if !output::print_structured(&status, args.output)? {
         let text = match (args.ready, status.why_not_ready()) {
-            (false, _) => table::render(&status, output::terminal_width().unwrap_or(DEFAULT_WIDTH), args.verbose),
+            (false, _) if args.verbose => details::render(&status, output::terminal_width().unwrap_or(DEFAULT_WIDTH)),
+            (false, _) => brief::render(&status),
             (true, None) => "ready\n".to_owned(),
             (true, Some(why)) => format!("not ready: {}\n", escape_control(why)),
         };

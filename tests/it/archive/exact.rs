@@ -191,6 +191,6 @@ fn a_deletion_is_found_and_undone() {
     assert_eq!(node.etcdctl(&["get", "/prod/it's/a", "--print-value-only"]), "new\n");
     let metrics = node.http_get("/metrics").unwrap().1;
     assert!(metrics.contains("quorate_archive_gaps{place=\"local\"} 0"), "{metrics}");
-    assert!(node.quorate(&["status"]).succeeds().contains("restorable from"));
+    assert!(node.quorate(&["status"]).succeeds().contains("any moment"));
     node.stop();
 }

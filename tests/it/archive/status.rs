@@ -10,7 +10,7 @@ use crate::kit::s3::Store;
 use crate::kit::{Etcd, Node, eventually};
 
 fn status_line(node: &Node, start: &str) -> String {
-    let table = node.quorate(&["status"]).out;
+    let table = node.quorate(&["status", "--verbose"]).out;
     let row = table.split_once(start).unwrap_or_else(|| panic!("{table}")).1;
     // A long line is wrapped, and continues until the next line of the archive or the next row.
     let mut lines = row.lines();

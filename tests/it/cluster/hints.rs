@@ -38,9 +38,11 @@ fn the_loss_of_most_servers_is_seen_at_once_and_its_hint_works() {
         let status = cluster[0].status_json();
         first_problem(&status).filter(|(code, _)| *code == "no-quorum").map(|(_, next)| next.to_owned())
     });
-    // First the others and the network, then the reset.
-    let (before, line) = next.split_once("permanently lost: ").unwrap();
-    assert!(before.contains("on node2: systemctl status quorate-server") && before.contains("network"), "{next}");
+    // The advice begins with the other servers, and warns about the network.
+    let (before, rest) = next.split_once("permanently lost, run this here: ").unwrap();
+    let (line, after) = rest.split_once(". ").unwrap();
+    assert!(before.contains("systemctl start quorate-server"), "{next}");
+    assert!(after.contains("on node2: systemctl status quorate-server") && after.contains("network"), "{next}");
     assert!(line.starts_with("quorate restore"), "{line}");
     // Without a terminal, the command shows its plan and names the flags that confirm it.
     cluster[0].type_hint(line)[0].fails(ErrorCode::Usage, &["--yes --exclude node2 --exclude node3"]);

@@ -86,7 +86,7 @@ fn elections_are_explained_and_reported_without_private_data() {
     cluster[0].etcdctl(&["put", "/PRIVATE-KEY", "PRIVATE-VALUE"]);
     let healthy =
         eventually("a healthy status", || Some(cluster[0].quorate(&["status"])).filter(|ran| ran.code == Some(0)));
-    assert!(healthy.out.lines().count() <= 24 && healthy.out.contains("can tolerate 1 failure"), "{}", healthy.out);
+    assert!(healthy.out.lines().count() <= 12 && healthy.out.contains("one may fail"), "{}", healthy.out);
 
     let writer = Writer::with_timeout(clients(&cluster), 74, Duration::from_millis(500));
     let mut explained = Vec::new();

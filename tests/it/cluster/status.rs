@@ -72,7 +72,7 @@ mod cases {
         cluster[0].start_ready();
         // Nothing else than before for a single server.
         let ran = cluster[0].quorate(&["status"]);
-        assert!(ran.code == Some(0) && !ran.out.contains("NODE"), "{ran:?}");
+        assert!(ran.code == Some(0) && !ran.out.contains("servers"), "{ran:?}");
         let status = cluster[0].status_json();
         assert_eq!((&status["size"]["voters"], &status["failures_tolerated"]), (&1.into(), &0.into()));
         assert_eq!(row(&status, "node1")["role"], "leader");
@@ -110,7 +110,7 @@ mod cases {
         }
         let text = cluster[0].quorate(&["status"]).out;
         let (clients, rest): (Vec<_>, Vec<_>) = text.lines().partition(|line| line.starts_with("clients"));
-        assert!(text.contains("NODE") && rest.iter().all(|line| line.chars().count() <= 80), "{text}");
+        assert!(text.contains("3 of 3 servers") && rest.iter().all(|line| line.chars().count() <= 80), "{text}");
         assert_eq!(clients[0].split(',').count(), 3, "{text}");
         // One identity of programs at every server.
         let client = |node: &Node, file: &str| fs::read(node.server_dir().join("tls/etcd").join(file)).unwrap();
@@ -166,7 +166,7 @@ fn a_server_that_is_down_is_seen_and_clients_use_the_others() {
     assert_eq!(status["size"]["has_quorum"], false, "{status:#}");
     assert_eq!(status["servers"].as_array().unwrap().len(), 3, "they are known without a quorum: {status:#}");
     let ran = cluster[0].quorate(&["status"]);
-    assert!(ran.code == Some(1) && ran.out.contains("NO QUORUM"), "{ran:?}");
+    assert!(ran.code == Some(1) && ran.out.starts_with("health    DOWN"), "{ran:?}");
 
     // Under another node name, which etcd does not learn.
     cluster[2].args.push("--node-name=db3".into());
@@ -224,7 +224,7 @@ fn a_renamed_server_has_its_new_name_everywhere_and_two_of_one_name_are_a_proble
     cluster[1].start_ready();
     wait_for(&cluster[0], &["no-failure-tolerated", "member-unreachable"]);
     let next = cluster[0].hint(ErrorCode::NoFailureTolerated, "member remove db3");
-    cluster[0].type_hint(next.split_once("permanently lost").unwrap().1)[0].succeeds();
+    cluster[0].type_hint(next.split(". ").find(|step| step.contains("member remove")).unwrap())[0].succeeds();
     cluster[0].quorate(&["member", "remove", "db3", "--may-return"]).succeeds();
     cluster[2].start_ready();
     wait_for(&cluster[0], &[]);

@@ -29,8 +29,8 @@ fn status_fits_80_columns_and_speaks_json_and_yaml() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
     let short = node.quorate(&["status"]);
-    let rows: Vec<_> = short.succeeds().lines().filter_map(|line| line.get(..13)).map(str::trim).collect();
-    assert_eq!(rows[..5], ["health", "servers", "at risk", "", "database"], "{}", short.out);
+    let rows: Vec<_> = short.succeeds().lines().filter_map(|line| line.get(..10)).map(str::trim).collect();
+    assert_eq!(rows[..5], ["health", "clients", "database", "backups", "at risk"], "{}", short.out);
     let table = node.quorate(&["status", "--verbose"]);
     let table = table.succeeds();
     for word in [
@@ -100,7 +100,7 @@ fn an_unhealthy_table_fits_80_columns_and_says_why() {
     node.signal_child(Signal::SIGSTOP);
     let ran = eventually("ill health", || Some(node.quorate(&["status"])).filter(|ran| ran.code == Some(1)));
     assert_eq!(node.status_json()["problems"][0]["code"], ErrorCode::EtcdNotServing.name());
-    assert!(ran.out.contains(" code: etcd-not-serving\n") && ran.out.contains("quorate explain"), "{}", ran.out);
+    assert!(ran.out.starts_with("health    DOWN") && ran.out.contains("etcd-not-serving)"), "{}", ran.out);
     assert!(ran.out.contains("recent etcd log lines:\n") && !ran.out.contains("{\""), "{}", ran.out);
     // A command is one line, so that it can be pasted.
     for line in ran.out.lines().filter(|line| !line.starts_with("data ") && !line.contains(" quorate ")) {

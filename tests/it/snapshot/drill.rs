@@ -41,7 +41,7 @@ mod cases {
         assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "3\n");
         let report = &node.status_json()["snapshots"]["drill"];
         assert_eq!((&report["last"]["passed"], &report["failures"]), (&true.into(), &0.into()), "{report}");
-        assert!(node.quorate(&["status"]).out.contains("drill        passed "));
+        assert!(node.quorate(&["status", "--verbose"]).out.contains("drill        passed "));
         assert!(
             http_get(node.ports.metrics(), "/metrics")
                 .1
