@@ -149,6 +149,7 @@ pub(super) const SERVER_TOPICS: &[HelpTopic] = &[
             "rejoin",
             "new-cluster",
             "yes",
+            "verbose",
             "wait-on-refusal",
             "restore-if-new",
             "force",

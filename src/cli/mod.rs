@@ -39,6 +39,7 @@ mod member;
 mod moment;
 mod options;
 mod output;
+mod plan_text;
 mod process;
 mod progress;
 mod recovery_host;
@@ -267,6 +268,9 @@ mod tests {
     use std::collections::BTreeSet;
 
     use clap::Command;
+    use quorate_base::host::HostFacts;
+    use quorate_config::yaml::{self, YamlValue};
+    use quorate_config::{ConfigProblem, OptionOrigin, RawOptions};
 
     use super::*;
 
@@ -315,40 +319,63 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_example_configuration_lists_exactly_the_options_that_exist() {
-        let example = include_str!("../../config.yaml.example");
-        let listed: Vec<&str> = example
-            .lines()
-            .filter_map(|line| line.strip_prefix("# ").unwrap_or(line).split_once(':'))
-            .map(|(key, _)| key)
-            .filter(|key| {
-                !key.is_empty() && key.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
-            })
-            .collect();
-        let existing: Vec<&str> = quorate_config::options::OPTIONS.iter().map(|spec| spec.name).collect();
-        assert_eq!(listed, existing);
+    const EXAMPLE_CONFIG: &str = include_str!("../../config.yaml.example");
+
+    /// Returns the settings of each block in the example configuration, uncommented. Prose starts with `##`.
+    fn example_blocks() -> Vec<String> {
+        let uncomment =
+            |block: &str| block.lines().filter_map(|line| line.strip_prefix("# ")).collect::<Vec<_>>().join("\n");
+        EXAMPLE_CONFIG.split("\n\n").map(uncomment).filter(|settings| !settings.is_empty()).collect()
     }
 
     #[test]
-    fn the_example_configuration_parses_with_every_line_switched_on() {
-        let example = include_str!("../../config.yaml.example");
-        let switched_on: String = example
-            .lines()
-            .map(|line| match line.strip_prefix("# ") {
-                Some(rest)
-                    if rest.split_once(':').is_some_and(|(key, _)| quorate_config::options::find(key).is_some()) =>
-                {
-                    rest
-                }
-                Some(rest) if rest.starts_with("  - ") => rest,
-                _ => line,
-            })
-            .map(|line| format!("{line}\n"))
-            .collect();
-        let entries = quorate_config::yaml::read(&switched_on).unwrap();
-        assert_eq!(entries.len(), quorate_config::options::OPTIONS.len());
-        let defaults = quorate_config::yaml::read(example).unwrap();
-        assert_eq!(defaults, [], "as shipped, the example changes nothing");
+    fn example_configuration_only_has_existing_keys_and_no_defaults() {
+        assert_eq!(yaml::read(EXAMPLE_CONFIG).unwrap(), [], "as shipped, the example changes nothing");
+
+        let blocks = example_blocks();
+        assert_eq!(blocks[0], "etcd-user: quorate", "dist.sh and install.sh uncomment exactly this line");
+
+        for (key, value) in yaml::read(&blocks.join("\n")).unwrap() {
+            let YamlValue::Text(key) = key.value else { panic!("a key is not text: {key:?}") };
+            let spec = quorate_config::options::find(&key).unwrap_or_else(|| panic!("{key} is not an option"));
+            assert_ne!(value.value, YamlValue::Text(spec.default.into()), "{key} shows its default as an example");
+        }
+    }
+
+    #[test]
+    fn example_blocks_are_valid_alone_and_together() {
+        // These are the files that the example's comments ask for.
+        let etc = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            let path = etc.path().join(name);
+            quorate_base::durable::write_file(&path, text.as_bytes(), 0o600).unwrap();
+            path
+        };
+        write("token", "8f3a1c5e7b9d2f4a6c8e0b1d3f5a7c9e\n");
+        write("s3.yaml", "access-key: ACCESS_KEY\nsecret-key: SECRET_KEY\n");
+
+        let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
+        let address = "10.0.0.1".parse().unwrap();
+        let host = HostFacts {
+            hostname: "node1".into(),
+            addresses: vec![address],
+            default_address: Some(address),
+            rke1_snapshots: None,
+        };
+
+        let mut configurations = example_blocks();
+        configurations.push(configurations.join("\n"));
+        for settings in configurations {
+            let settings = settings
+                .replace("/etc/quorate", etc.path().to_str().unwrap())
+                .replace("etcd-user: quorate", &format!("etcd-user: {}", user.name));
+            let path = write("config.yaml", &format!("{settings}\ndata-dir: {}/data\n", etc.path().display()));
+            let given = RawOptions { config: Some((path, OptionOrigin::Default)), ..RawOptions::default() };
+
+            let loaded = quorate_config::load(&given, &host);
+            assert!(loaded.config.is_ok(), "{settings}\n{:?}", loaded.config);
+            let about_file = |warning: &&ConfigProblem| matches!(warning.origin, OptionOrigin::File { .. });
+            assert_eq!(loaded.warnings.iter().find(about_file), None, "{settings}");
+        }
     }
 }

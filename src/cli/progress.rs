@@ -15,6 +15,8 @@ use crate::cli::output;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest interval between the lines that announce the steps of a recovery.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Work that takes less time than this does not list its steps.
+pub(super) const QUICK_WORK_PERIOD: Duration = Duration::from_secs(10);
 const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum width of the label, so that the line fits into 80 columns.
 const MAX_NAME_COLUMNS: usize = 30;
@@ -32,6 +34,12 @@ pub(super) struct ProgressDisplay {
     said: Instant,
     /// The step that the last line has named, if new steps are announced early.
     announced: Option<String>,
+}
+
+/// Checks whether work that has `begun` at that time prints a line for each step. It only does so if it takes long, or
+/// with `--verbose`.
+pub(super) fn shows_steps(begun: Instant) -> bool {
+    output::is_verbose() || begun.elapsed() >= QUICK_WORK_PERIOD
 }
 
 /// Builds a style from a template. It falls back to the default bar, but a test ensures that the templates are valid.

@@ -104,6 +104,8 @@ pub(super) struct ServerArgs {
     #[arg(long)]
     no_pre_restore_snapshot: bool,
     #[command(flatten)]
+    verbosity: output::Verbosity,
+    #[command(flatten)]
     moment: MomentFlags,
     #[command(flatten)]
     options: ServerOptions,
@@ -236,6 +238,7 @@ fn check_reloadable(config: &Config) -> Result<(), AppError> {
 
 /// Runs `quorate server`, which checks the configuration, recovers the server's data, or serves.
 pub(super) fn run(global: &RawOptions, args: &ServerArgs) -> Result<AppExitCode, AppError> {
+    args.verbosity.apply();
     let mut given = args.options.merged_over(global);
     if let Some((flag, name)) = args.moment.flag().zip(args.moment.name_or(None)?) {
         given.options.insert(CLUSTER_RESET_RESTORE_PATH.name, (vec![name], OptionOrigin::CommandLine(flag.to_owned())));

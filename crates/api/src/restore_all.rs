@@ -110,6 +110,9 @@ pub struct RestorePlan {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discards: Option<DiscardedChanges>,
     pub revision: i64,
+    /// In a plan, roughly the revision from which the cluster will continue, if the restore bumps the revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bumped_revision: Option<i64>,
     /// The number of keys, including quorate's own keys.
     pub keys: u64,
     /// The size in bytes of the database that each server builds.
@@ -133,6 +136,14 @@ pub struct RestorePlan {
     /// The other servers, if the datastore is a shared database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sharing: Option<SharingServers>,
+}
+
+/// Returns the note of a plan that bumps the revision from `before` to `after`.
+#[must_use]
+pub fn bump_note(before: i64, after: i64) -> String {
+    format!(
+        "the revision will be bumped from {before} to about {after}, so that clients that watch keys list them again"
+    )
 }
 
 /// The node names of the other servers of a shared database. They load the restored data from the database.

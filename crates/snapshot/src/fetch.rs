@@ -217,6 +217,18 @@ impl BackupOrigin {
         origin.into_iter().chain(self.moment_note()).any(|repeated| repeated == note)
     }
 
+    /// Names the data briefly: a moment without its revision, or a snapshot by its name if it is on this server.
+    #[must_use]
+    pub fn short_name(&self) -> &str {
+        if let Some(moment) = &self.moment {
+            return self
+                .revision
+                .and_then(|revision| moment.strip_suffix(&crate::archive::describe::revision_suffix(revision)))
+                .unwrap_or(moment);
+        }
+        self.location.as_ref().filter(|location| !location.starts_with('/')).unwrap_or(&self.name)
+    }
+
     #[must_use]
     pub fn moment_note(&self) -> Option<String> {
         self.moment.as_ref().map(|moment| format!("the source is {moment}"))

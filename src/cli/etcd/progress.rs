@@ -1,5 +1,5 @@
 //! Shows the progress of each server during a cluster-wide restore. On a terminal it redraws a table, and otherwise it
-//! prints a line for each new step.
+//! prints a line for each new step once the restore takes long.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -12,10 +12,12 @@ use indicatif::ProgressStyle;
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::restore_all::StepProgress;
+use quorate_base::clock;
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_server::logging::terminal::ActiveProgressBar;
 
 use crate::cli::output;
+use crate::cli::progress::shows_steps;
 use crate::cli::request::runtime;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -51,12 +53,14 @@ impl Drop for RestoreProgressDisplay {
 fn poll_and_display(target: &ControlTarget, is_over: &AtomicBool) {
     let Ok(runtime) = runtime() else { return };
     let is_drawn = std::io::stderr().is_terminal() && !output::is_quiet();
+    let begun = clock::monotonic();
     let mut drawn = None;
     let mut seen: BTreeMap<String, StepProgress> = BTreeMap::new();
 
     while !is_over.load(Ordering::Relaxed) {
         // Ignore errors, because the server does not respond while it restarts.
-        if let Ok(outcome) = runtime.block_on(target.get(endpoints::RESTORE_OUTCOME, REQUEST_TIMEOUT))
+        if (is_drawn || shows_steps(begun))
+            && let Ok(outcome) = runtime.block_on(target.get(endpoints::RESTORE_OUTCOME, REQUEST_TIMEOUT))
             && outcome.progress != seen
         {
             if is_drawn {

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use quorate_api::client::ControlTarget;
 use quorate_api::restore_all::{RestorePlan, RestoreRequest, RestoreRole, SharingServers};
 use quorate_api::status::ServerStatus;
-use quorate_base::error::{AppError, AppExitCode};
+use quorate_base::error::{AppError, AppExitCode, with_given_flags};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::RawOptions;
 use quorate_plan::command::CliInvocation;
@@ -21,7 +21,8 @@ use crate::cli::etcd::restore_driver::{
 };
 use crate::cli::etcd_snapshot::context;
 use crate::cli::moment::MomentFlags;
-use crate::cli::output::{OutputFormat, plural};
+use crate::cli::output::{OutputFormat, Verbosity, plural};
+use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanText, PlannedLoss, sentence_list};
 use crate::cli::restore::RestoreArgs;
 use crate::cli::{confirm, interrupt, output, server_table, timeline_record};
 
@@ -71,6 +72,8 @@ pub(super) struct SnapshotRestoreArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+    #[command(flatten)]
+    verbosity: Verbosity,
 }
 
 impl SnapshotRestoreArgs {
@@ -84,6 +87,7 @@ impl SnapshotRestoreArgs {
             dry_run: self.dry_run,
             yes: self.yes,
             output: self.output,
+            verbosity: self.verbosity,
             keep_leases: self.keep_leases,
             skip_hash_check: self.skip_hash_check,
             allow_empty: self.allow_empty,
@@ -98,13 +102,14 @@ pub(super) fn run(
     given: &RawOptions,
     args: &SnapshotRestoreArgs,
 ) -> Result<AppExitCode, AppError> {
+    args.verbosity.apply();
     let named = args.moment.name_or(args.name.as_deref())?;
     if let Some(operation) = &args.resume {
         return wait_and_report(
             target,
             args,
             driver::resume(target, operation, &args.exclude)?,
-            "restored the snapshot",
+            "Restored the snapshot",
         );
     }
 
@@ -126,11 +131,7 @@ pub(super) fn run(
     if args.dry_run {
         let plan = request_dry_run(target, &request)?;
         if !output::print_structured(&plan, args.output)? {
-            let rows = format_plan(&plan);
-            let verified = output::labelled_row("verified", "with a temporary, isolated etcd");
-            output::print_stdout(&format!(
-                "Dry run of the restore: nothing was changed. The plan is:\n{rows}{verified}"
-            ))?;
+            output::print_stdout(&format!("{DRY_RUN_SENTENCE} The data was verified.\n{}", format_plan(&plan)))?;
         }
         return Ok(AppExitCode::Done);
     }
@@ -140,20 +141,22 @@ pub(super) fn run(
     if let Some(operation) = &args.undo {
         interrupt::set_message("");
         if roll_back_if_undecided(target, operation)? {
-            output::print_stdout("the restore was undone; the servers are using the previous data\n")?;
+            output::print_stdout("The restore was rolled back. The servers are using their previous data.\n")?;
             return Ok(AppExitCode::Done);
         }
         interrupt::set_message("nothing was changed");
     }
 
     let (plan, awaited) = driver::start(target, &RestoreRequest { dry_run: false, ..request }, invocation)?;
-    let source = escape_control(&plan.snapshot);
-    output::print_stderr(&format!("restoring {source}; the cluster will continue from revision {}\n", plan.revision));
-    for note in &plan.notes {
-        output::print_stderr(&format!("note: {}\n", escape_control(note)));
+    let mut text = PlanText::default();
+    text.sentence(&format!("Restoring {}", describe_data(&plan, None)));
+    add_origin_and_notes(&mut text, &plan);
+    if output::is_verbose() {
+        text.sentence(&format!("The cluster will continue from revision {}", plan.revision));
     }
+    output::print_stderr(&text.0);
 
-    let exit = wait_and_report(target, args, awaited, &format!("restored {source}"))?;
+    let exit = wait_and_report(target, args, awaited, "Restored the data")?;
     if plan.disables_auth {
         output::print_stderr(&output::format_advice(AUTH_DISABLED_REMINDER, 0));
     }
@@ -202,30 +205,30 @@ fn wait_and_report(
     let sharing = awaited.sharing.clone();
     let status = driver::wait(target, awaited)?;
     if let Some(warning) = timeline_record::wait_for_upload(target, &status) {
-        output::print_stderr(&format!("note: {warning}\n"));
+        let mut text = PlanText::default();
+        text.note(&warning);
+        output::print_stderr(&text.0);
     }
 
     if output::print_structured(&status.servers, args.output)? {
         return Ok(AppExitCode::Done);
     }
 
-    let table = server_table::render(&status.servers, status.datastore, status.size, output::DEFAULT_WIDTH);
-    let result = if status.datastore.is_shared() {
-        output::wrap_text(&shared_database_summary(&status, &sharing, what), 2, output::DEFAULT_WIDTH)
+    let mut text = PlanText::default();
+    let servers = plural(status.servers.len(), "server");
+    if status.datastore.is_shared() {
+        text.sentence(&shared_database_summary(&status, &sharing, what));
     } else if args.undo.is_some() {
-        let servers = plural(status.servers.len(), "server");
-        format!("undid the restore on {servers}; the replaced data is kept (see quorate status)")
+        text.sentence(&format!("Undid the restore on {servers}. The replaced data is kept"));
     } else {
-        summary(what, status.servers.len())
-    };
-    output::print_stdout(&format!("{table}{result}\n"))?;
-    Ok(AppExitCode::Done)
-}
+        text.advice(&with_given_flags(&format!("{what} on {servers}. To go back: quorate restore --undo")));
+    }
 
-/// Describes a completed restore of servers that each have their own data. `what` names the restored snapshot.
-fn summary(what: &str, servers: usize) -> String {
-    let place = if servers == 1 { "" } else { " on each server" };
-    format!("{what} on {}; the previous data is kept{place} (see quorate status)", plural(servers, "server"))
+    if output::is_verbose() {
+        text.0 += &server_table::render(&status.servers, status.datastore, status.size, output::DEFAULT_WIDTH);
+    }
+    output::print_stdout(&text.0)?;
+    Ok(AppExitCode::Done)
 }
 
 fn shared_database_summary(status: &ServerStatus, sharing: &SharingServers, what: &str) -> String {
@@ -245,20 +248,61 @@ fn shared_database_summary(status: &ServerStatus, sharing: &SharingServers, what
     text
 }
 
-/// Formats the plan of a dry run or a prompt as a labelled table, with one row for each server.
+/// Only a plan has a number of `keys` to show, because the number of the real restore includes quorate's own keys.
+fn describe_data(plan: &RestorePlan, keys: Option<u64>) -> String {
+    match &plan.origin {
+        Some(origin) => plan_text::describe_backup(origin, keys),
+        None => plan_text::with_facts(&plan.snapshot, keys.map(|keys| plural(keys, "key")).as_slice()),
+    }
+}
+
+fn add_origin_and_notes(text: &mut PlanText, plan: &RestorePlan) {
+    plan.origin.iter().for_each(|origin| text.origin(origin));
+
+    let verbose_notes = driver::verbose_notes(plan);
+    for note in &plan.notes {
+        let is_repeated = plan.origin.as_ref().is_some_and(|origin| origin.is_repeated_by(note));
+        if !is_repeated && (output::is_verbose() || !verbose_notes.contains(note)) {
+            text.note(note);
+        }
+    }
+}
+
+/// Formats the plan of a dry run or a prompt.
 fn format_plan(plan: &RestorePlan) -> String {
+    let nodes = |role| plan.servers.iter().filter(move |server| server.role == role).map(|server| server.node.clone());
+    let sharing = plan.sharing.clone().unwrap_or_default();
+    let mut servers: Vec<String> = nodes(RestoreRole::Restores).chain(sharing.running).collect();
+    servers.sort();
+
+    let mut text = PlanText::default();
+    text.sentence(&format!("Restore {} to {}", sentence_list(&servers), describe_data(plan, Some(plan.keys))));
+    add_origin_and_notes(&mut text, plan);
+    if let Some(loss) = plan.loss {
+        text.loss(&PlannedLoss { loss, discards: plan.discards.as_ref(), is_serving: true }, plan.dropped.leases > 0);
+    }
+
+    text.sentence(driver::effect_on_clients(plan));
+    text.excluded(&nodes(RestoreRole::Excluded).collect::<Vec<_>>());
+    if !sharing.stopped.is_empty() {
+        text.note(&format!(
+            "stopped servers load the restored data when they start: {}",
+            sentence_list(&sharing.stopped)
+        ));
+    }
+
+    if output::is_verbose() {
+        text.0 += &format_details(plan);
+    }
+    text.0
+}
+
+/// Formats the sizes and the revision of a plan as a labelled table, with one row for each server.
+fn format_details(plan: &RestorePlan) -> String {
     let mut text = String::new();
     let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
 
-    row("restore", &plan.snapshot);
-    if let Some(loss) = plan.loss {
-        row("loses", &loss.to_string());
-    }
-    if let Some(discards) = &plan.discards {
-        row("discards", &discards.to_string());
-    }
     row("database", &format_bytes(plan.db_size));
-    row("keys", &plan.keys.to_string());
     row("revision", &plan.revision.to_string());
 
     let building = plan.servers.iter().map(|server| {
@@ -277,20 +321,5 @@ fn format_plan(plan: &RestorePlan) -> String {
     for (index, server) in building.chain(running).chain(stopped).enumerate() {
         row(if index == 0 { "servers" } else { "" }, &server);
     }
-
-    for note in &plan.notes {
-        row("note", note);
-    }
     text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn summary_matches_the_number_of_servers() {
-        assert!(summary("restored x", 1).starts_with("restored x on 1 server; the previous data is kept ("));
-        assert!(summary("restored x", 3).contains("on 3 servers; the previous data is kept on each server"));
-    }
 }

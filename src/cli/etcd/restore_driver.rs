@@ -9,7 +9,7 @@ use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::members::MemberRole;
 use quorate_api::restore_all::{
-    DecideRequest, RestoreOutcome, RestorePlan, RestoreRequest, RestoreRole, SharingServers,
+    DecideRequest, RestoreOutcome, RestorePlan, RestoreRequest, RestoreRole, SharingServers, bump_note,
 };
 use quorate_api::status::{Reachability, ServerStatus};
 use quorate_base::clock;
@@ -23,7 +23,7 @@ use quorate_plan::restore_vote::{RestoreDecision, VoteStalled};
 use quorate_plan::timeout;
 
 use crate::cli::etcd::progress::RestoreProgressDisplay;
-use crate::cli::progress::ProgressDisplay;
+use crate::cli::progress::{ProgressDisplay, shows_steps};
 use crate::cli::request::{call_server, runtime};
 use crate::cli::silence::SilenceTimer;
 use crate::cli::{interrupt, output, server_table};
@@ -36,6 +36,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const SHARED_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the command waits for a server of a shared database that seemed to be stopped.
 const STOPPED_SERVER_TIMEOUT: Duration = Duration::from_secs(8);
+const LATER_WRITES_NOTE: &str =
+    "clients can write until etcd restarts, and any writes after the restored state are lost";
 /// The value of `--undo` and `--resume` that refers to the most recent restore.
 pub(in crate::cli) const LAST_RESTORE: &str = "last";
 /// Printed if the command is interrupted and cannot confirm the cancellation.
@@ -199,12 +201,24 @@ pub(in crate::cli) fn request_dry_run(
         complete => complete,
     };
     if planned.loss.is_some_and(|loss| loss.revisions.is_some()) {
-        planned.notes.insert(
-            0,
-            "clients can write until etcd restarts, and any writes after the restored state are lost".to_owned(),
-        );
+        planned.notes.insert(0, LATER_WRITES_NOTE.to_owned());
     }
     Ok(planned)
+}
+
+/// Says what the clients notice of a restore of all servers.
+pub(in crate::cli) const fn effect_on_clients(plan: &RestorePlan) -> &'static str {
+    if plan.bumped_revision.is_some() {
+        "Writes pause while etcd restarts, and watchers list their keys again"
+    } else {
+        "Writes pause while etcd restarts"
+    }
+}
+
+/// Returns the notes of `plan` that its sentences about the loss and the clients already cover.
+pub(in crate::cli) fn verbose_notes(plan: &RestorePlan) -> Vec<String> {
+    let bump = plan.bumped_revision.map(|after| bump_note(plan.revision, after));
+    bump.into_iter().chain([LATER_WRITES_NOTE.to_owned()]).collect()
 }
 
 /// Waits until the servers have committed or rolled back the restore. Returns the decision, and the reason for a
@@ -243,6 +257,7 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
     let runtime = runtime()?;
     let mut seen = Vec::new();
     let mut changed = clock::monotonic();
+    let begun = changed;
     let mut has_explained = false;
     let mut silence = SilenceTimer::start(awaited.silence);
 
@@ -259,8 +274,9 @@ fn wait_for_voters(target: &ControlTarget, awaited: &AwaitedRestore) -> Result<S
             status.servers.iter().map(|server| (server.node.clone(), server.role, server.is_learner)).collect();
         if now != seen {
             // Do not report unreachable servers, because every server is briefly unreachable while it restarts.
-            let is_news =
-                |server: &&(String, MemberRole, bool)| server.1 != MemberRole::Unreachable && !seen.contains(*server);
+            let is_news = |server: &&(String, MemberRole, bool)| {
+                server.1 != MemberRole::Unreachable && !seen.contains(*server) && (server.2 || shows_steps(begun))
+            };
             for (node, role, is_learner) in now.iter().filter(is_news) {
                 let word =
                     if *is_learner { "copying the data" } else { server_table::role_word(*role, status.datastore) };

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use crate::cli::key_options::KeyOptions;
 use crate::cli::options::RestoreOptions;
-use crate::cli::output::OutputFormat;
+use crate::cli::output::{OutputFormat, Verbosity};
 
 /// Recover the cluster, or return it to an earlier state
 ///
@@ -15,7 +15,7 @@ use crate::cli::output::OutputFormat;
 /// Going back discards all later writes. If only some keys are wrong, use `quorate undelete` or `quorate revert`.
 ///
 /// On a new machine, name the bucket's folder, and pass the token with --token-file. The command then also writes the
-/// configuration. If the server is stopped and gets its settings from flags, pass the same flags here.
+/// configuration. For a store other than AWS, add --s3-endpoint. If the server is stopped and gets its settings from flags, pass the same flags here.
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -62,6 +62,8 @@ pub(in crate::cli) struct RestoreArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: OutputFormat,
+    #[command(flatten)]
+    pub verbosity: Verbosity,
     /// Also restore leases and their keys. Each lock returns to the client that held it at the time
     #[arg(long, hide_short_help = true)]
     pub keep_leases: bool,

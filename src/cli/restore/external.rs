@@ -71,7 +71,7 @@ pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError
     plan.add_notes(notes);
     plan.servers = Vec::new();
     plan.writes = vec![out.to_path_buf()];
-    "none yet; you put the new directories in place yourself".clone_into(&mut plan.effect);
+    "No server changes until you put the new directories in place".clone_into(&mut plan.text.effect);
 
     if args.dry_run {
         return plan.review(context).map(drop);

@@ -33,6 +33,7 @@ use crate::cli::request::{block_on, query_server};
 
 pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode, AppError> {
     let given = args.keys.merged_over(&args.options.merged_over(global));
+    args.verbosity.apply();
     interrupt::listen();
     interrupt::set_message("nothing was changed");
 

@@ -16,8 +16,10 @@ use quorate_snapshot::kubernetes::STOP_CONTROLLERS;
 
 use super::context::RestoreContext;
 use super::new_machine::{self, NewConfiguration};
-use super::plan::{RestoreSummary, sentence_list};
+use super::online::undone_operation;
+use super::plan::RestoreSummary;
 use crate::cli::output::{OutputFormat, plural};
+use crate::cli::plan_text::sentence_list;
 use crate::cli::recovery_host::{self, RecoveryHost};
 use crate::cli::{interrupt, output, process, reset};
 
@@ -73,7 +75,9 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     }
     let logs = !context.host.is_server() && context.args.output == OutputFormat::Table;
     let log = logs.then(|| process::start_log(&context.config, &[])).transpose()?;
-    if let Some((control, _)) = &log {
+    if let Some((control, _)) = &log
+        && !output::is_verbose()
+    {
         control.hide_progress(context.config.debug);
     }
     // A server reads the record as soon as it starts again, whereas a new machine has no directory for it yet.
@@ -103,7 +107,7 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     if report.lacked_token && plan.needs_start {
         let arguments: Vec<String> = context.args.repeated().iter().map(|arg| quote(&escape_control(arg))).collect();
         let again = format!("{} {} --token-file=FILE", context.config.invocation.recover(), arguments.join(" "));
-        output::print_stderr(&format!("\n{}", reset::missing_token_warning(&[again])));
+        output::print_stderr(&format!("\n{}", reset::report::missing_token_warning(&[again])));
     }
     Ok(())
 }
@@ -117,14 +121,15 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
     plan.discards.clone_from(&planned.discards);
 
     let node = &found.node;
-    plan.effect = if planned.datastore.is_shared() {
+    plan.text.counts_leases = planned.dropped.leases > 0;
+    plan.text.effect = if planned.datastore.is_shared() {
         format!("{node} writes the data to the {} database, and the other servers load it", planned.datastore)
     } else if method == RestoreMethod::OfflineUndo && !planned.serving.is_empty() {
-        format!("{node}, which rejoins {}", sentence_list(&planned.serving))
+        format!("{node} rejoins {}", sentence_list(&planned.serving))
     } else if found.responding.is_empty() {
-        format!("{node}, as the only member")
+        format!("{node} becomes the only member")
     } else {
-        format!("{node}, as the only member until {} can join it", sentence_list(&found.responding))
+        format!("{node} becomes the only member until {} can join it", sentence_list(&found.responding))
     };
 
     let members = found.responding.len() + situation.silent.len() + 1;
@@ -205,7 +210,8 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
     let done = match (plan.method, keys) {
         (RestoreMethod::Reset, Some(keys)) => format!("Recovered {keys} from this server's data."),
         (RestoreMethod::Offline, Some(keys)) => format!("Restored {keys}."),
-        _ => "The previous data is back in use.".to_owned(),
+        (RestoreMethod::Reset | RestoreMethod::Offline, None) => "The data was recovered.".to_owned(),
+        _ => format!("Undid {}.", undone_operation(context)),
     };
 
     let invocation = &context.config.invocation;
@@ -236,8 +242,7 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
         paragraphs.push("The other servers join it by themselves once quorate is running there.".to_owned());
     }
 
-    // After an undo and a reset, the last operation is the reset.
-    if report.old.is_some() && plan.method != RestoreMethod::OfflineUndoAndReset {
+    if report.old.is_some() && matches!(plan.method, RestoreMethod::Reset | RestoreMethod::Offline) {
         let command = if context.host.is_server() { invocation.command("restore") } else { invocation.recover() };
         paragraphs.push(format!("To go back: {command} --undo"));
     }

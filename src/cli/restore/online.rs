@@ -6,15 +6,18 @@ use quorate_api::restore_all::{RestoreRequest, RestoreRole};
 use quorate_base::error::{AppError, diagnostic};
 use quorate_config::s3;
 use quorate_plan::archive::moment::is_moment;
+use quorate_plan::restore::RetiredReason;
 use quorate_plan::restore::method::{RestoreMethod, ServerActivity};
+use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::fetch::BackupOrigin;
 
 use super::context::RestoreContext;
-use super::plan::{RestoreSummary, sentence_list};
+use super::plan::RestoreSummary;
 use crate::cli::etcd::file_key;
 use crate::cli::etcd::restore_driver::{self as driver, LAST_RESTORE};
 use crate::cli::etcd_snapshot::context::DownloadedSnapshot;
 use crate::cli::output::{self, plural};
+use crate::cli::plan_text::sentence_list;
 use crate::cli::request::get_json;
 use crate::cli::timeline_record;
 
@@ -100,7 +103,9 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     let sharing = planned.sharing.clone().unwrap_or_default();
     plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
     plan.servers.sort();
-    plan.effect = format!("{}; writes pause while etcd restarts", sentence_list(&plan.servers));
+    driver::effect_on_clients(&planned).clone_into(&mut plan.text.effect);
+    plan.text.verbose_notes = driver::verbose_notes(&planned);
+    plan.text.counts_leases = planned.dropped.leases > 0;
     plan.keys = Some(planned.keys);
     plan.discards = planned.discards;
 
@@ -121,11 +126,27 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     plan.revision = Some(started.revision);
 
     let servers = plural(status.size.reachable, "server");
-    let done =
-        format!("Restored on {servers}. To go back: {}", context.config.invocation.command("restore") + " --undo");
+    let done = if method == RestoreMethod::OnlineUndo {
+        format!("Undid {} on {servers}.", undone_operation(context))
+    } else {
+        format!("Restored {servers}. To go back: {} --undo", context.config.invocation.command("restore"))
+    };
     let backup = context.config.invocation.command("backup");
     let upload = context.found.uploads.then(|| format!("To make sure that the bucket has the restored data: {backup}"));
     plan.finish(args.output, started.notes, &std::iter::once(done).chain(upload).collect::<Vec<_>>())
+}
+
+/// Names the operation that an undo takes back, such as `the restore of 2026-03-02 14:03:07 +01:00`.
+pub(super) fn undone_operation(context: &RestoreContext<'_>) -> String {
+    let Some(old) = &context.found.previous else { return "the last recovery".to_owned() };
+    let operation = match old.reason {
+        Some(RetiredReason::Restore | RetiredReason::RestoreOfAll) => "restore",
+        Some(RetiredReason::Reset) => "reset",
+        Some(RetiredReason::Undo) => "undo",
+        Some(RetiredReason::Migration) => "migration",
+        _ => "recovery",
+    };
+    format!("the {operation} of {}", zoned_second(old.second * 1000))
 }
 
 /// Completes or rolls back a restore whose outcome the servers have not decided.
@@ -141,7 +162,7 @@ pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Res
         (format!("the data from before the unfinished restore{started}"), "nothing".to_owned())
     };
     plan.servers = outcome.nodes;
-    plan.effect = sentence_list(&plan.servers);
+    plan.text.data.clone_from(&plan.restores);
 
     if !plan.review(context)? {
         return Ok(());

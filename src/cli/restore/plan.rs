@@ -1,12 +1,9 @@
 //! The plan of a restore, as text and as JSON. After the restore, the same value also holds the result.
 
-use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use quorate_base::clock;
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, diagnostic};
-use quorate_base::text::{escape_control, format_ago};
-use quorate_plan::command::{exclusions, listed};
+use quorate_plan::command::exclusions;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreMethod, ServerActivity};
 use quorate_plan::restore::{AUTH_DISABLED_REMINDER, DISABLES_AUTH_NOTE};
@@ -19,7 +16,8 @@ use serde::Serialize;
 
 use super::context::RestoreContext;
 use crate::cli::confirm;
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::output::{self, OutputFormat, plural};
+use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanText, PlannedLoss, sentence_list};
 use crate::cli::request::block_on;
 
 #[derive(Debug, thiserror::Error)]
@@ -65,9 +63,8 @@ pub(super) struct RestoreSummary {
     pub servers: Vec<String>,
     /// The servers that are left out, and that copy the restored data when they return.
     pub excluded: Vec<String>,
-    /// Describes what happens to the servers.
     #[serde(skip)]
-    pub effect: String,
+    pub text: TextParts,
     /// The files and directories that are written, apart from the server's data.
     pub writes: Vec<PathBuf>,
     pub notes: Vec<String>,
@@ -80,19 +77,29 @@ pub(super) struct RestoreSummary {
     pub needs_start: bool,
 }
 
-pub(super) fn sentence_list(nodes: &[String]) -> String {
-    listed(&nodes.iter().map(String::as_str).collect::<Vec<_>>())
+/// What the text of a plan needs in addition to its JSON.
+#[derive(Debug, Default)]
+pub(super) struct TextParts {
+    /// Describes the data briefly, unless it is a backup.
+    pub data: String,
+    /// A sentence that says what happens to the servers and their clients.
+    pub effect: String,
+    /// The notes that repeat a sentence in more detail, and are only shown with `--verbose`.
+    pub verbose_notes: Vec<String>,
+    /// True if a note counts the leases that are dropped.
+    pub counts_leases: bool,
+    is_copy: bool,
 }
 
 fn time_and_age(seconds: u64) -> String {
-    format!("{} ({})", zoned_second(seconds * 1000), format_ago(seconds, clock::unix_seconds(clock::now())))
+    format!("{} ({})", zoned_second(seconds * 1000), plan_text::age(seconds))
 }
 
-fn describe_backup(origin: &BackupOrigin) -> String {
-    let taken = origin.time.as_deref().and_then(clock::parse_rfc3339).map(clock::unix_seconds);
+/// Describes a backup for the field `restores`.
+fn describe_in_full(origin: &BackupOrigin) -> String {
+    let taken = plan_text::taken_at(origin);
     if let Some(moment) = &origin.moment {
-        let age = taken.map(|seconds| format!(" ({})", format_ago(seconds, clock::unix_seconds(clock::now()))));
-        return format!("{moment}{}", age.unwrap_or_default());
+        return plan_text::with_facts(moment, taken.map(plan_text::age).as_slice());
     }
     let taken = taken.map(|seconds| format!(", taken at {}", time_and_age(seconds))).unwrap_or_default();
     let revision = origin.revision.map(|revision| format!(", with revision {revision}")).unwrap_or_default();
@@ -117,9 +124,10 @@ impl RestoreSummary {
             loss.uncounted_if(found.situation.data != LocalData::Intact).reaching(found.revision)
         });
 
+        let mut own_data = None;
         let (restores, loses) = if let Some((origin, loss)) = source.as_ref().zip(loss) {
             let place = if context.args.copy { "nothing in the real cluster; the copy lacks " } else { "" };
-            (describe_backup(origin), format!("{place}{loss}"))
+            (describe_in_full(origin), format!("{place}{loss}"))
         } else if let (Some(old), RequestedData::Previous) = (&found.previous, &context.data) {
             let replaced = old.reason.map_or("replaced", |reason| reason.words());
             (
@@ -141,7 +149,14 @@ impl RestoreSummary {
                 (nodes, None) => format!("any writes that only reached {}", sentence_list(nodes)),
             };
             let from = if found.situation.is_stalled { " from before the unfinished restore" } else { "" };
-            (format!("this server's own data{from}, at revision {}", found.revision), loses)
+            let data = own_data.insert(format!("this server's own data{from}"));
+            (format!("{data}, at revision {}", found.revision), loses)
+        };
+        let data = if output::is_verbose() { None } else { own_data };
+        let text = TextParts {
+            data: data.unwrap_or_else(|| restores.clone()),
+            is_copy: context.args.copy,
+            ..TextParts::default()
         };
 
         let is_newest = matches!(context.data, RequestedData::Newest | RequestedData::NewestBackup);
@@ -156,7 +171,7 @@ impl RestoreSummary {
             discards: None,
             servers: vec![found.node.clone()],
             excluded,
-            effect: String::new(),
+            text,
             writes: Vec::new(),
             notes: Vec::new(),
             client_url_lines: Vec::new(),
@@ -205,52 +220,68 @@ impl RestoreSummary {
         }
     }
 
+    /// Returns the first sentence of the plan, which names the servers and the data.
+    fn headline(&self) -> String {
+        let servers = sentence_list(&self.servers);
+        let data = match (&self.source, self.keys) {
+            (Some(origin), keys) => plan_text::describe_backup(origin, keys),
+            (None, Some(keys)) => format!("{}, with {}", self.text.data, plural(keys, "key")),
+            (None, None) => self.text.data.clone(),
+        };
+
+        match self.method {
+            RestoreMethod::Online | RestoreMethod::Offline | RestoreMethod::Resume => {
+                format!("Restore {servers} to {data}")
+            }
+            RestoreMethod::Reset => format!("Restart the cluster from {data}"),
+            RestoreMethod::RollBack
+            | RestoreMethod::OnlineUndo
+            | RestoreMethod::OfflineUndo
+            | RestoreMethod::OfflineUndoAndReset => format!("Return {servers} to {data}"),
+            RestoreMethod::BuildMembers | RestoreMethod::ShowUndoSteps => {
+                format!("Build the members' data directories from {data}")
+            }
+        }
+    }
+
     pub(super) fn to_text(&self) -> String {
-        let mut text = String::new();
-        let mut row = |label: &str, value: &str| text.push_str(&output::labelled_row(label, &escape_control(value)));
+        let mut text = PlanText::default();
+        text.sentence(&self.headline());
+        self.source.iter().for_each(|origin| text.origin(origin));
 
-        row("restore", &self.restores);
-        if let Some(from) = self.source.as_ref().and_then(|origin| origin.cluster.as_ref().or(origin.timeline.as_ref()))
-        {
-            row("from", from);
-        }
-        if let Some(keys) = self.keys {
-            row("keys", &keys.to_string());
-        }
-        row("loses", &self.loses);
-        if let Some(discards) = &self.discards {
-            let instead = ". To undo only some of them, use `quorate revert` or `quorate undelete` instead";
-            row("discards", &format!("{discards}{}", if self.method == RestoreMethod::Online { instead } else { "" }));
+        match self.loss {
+            Some(loss) if self.text.is_copy => {
+                text.sentence(&format!("The real cluster is not changed, and the copy lacks {loss}"));
+            }
+            Some(loss) => {
+                let is_serving = self.method == RestoreMethod::Online;
+                text.loss(&PlannedLoss { loss, discards: self.discards.as_ref(), is_serving }, self.text.counts_leases);
+            }
+            None => text.sentence(&format!("This loses {}", self.loses)),
         }
 
-        row("servers", &self.effect);
-        if !self.excluded.is_empty() {
-            let nodes = sentence_list(&self.excluded);
-            row(
-                "without",
-                &format!(
-                    "{nodes}. A quorate server that returns copies the restored data. Do not continue if the missing servers may \
-                 still be serving clients behind a network partition."
-                ),
-            );
+        if !self.text.effect.is_empty() {
+            text.sentence(&self.text.effect);
         }
+        text.excluded(&self.excluded);
 
-        self.writes.iter().for_each(|path| row("writes", &path.display().to_string()));
-        self.notes.iter().for_each(|note| row("note", note));
+        if !self.writes.is_empty() {
+            let paths: Vec<String> = self.writes.iter().map(|path| path.display().to_string()).collect();
+            text.sentence(&format!("This writes {}", sentence_list(&paths)));
+        }
+        let notes = self.notes.iter().filter(|note| output::is_verbose() || !self.text.verbose_notes.contains(note));
+        notes.for_each(|note| text.note(note));
 
         if !self.client_url_lines.is_empty() {
-            row(
-                "clients",
+            text.note(
                 "the cluster also served clients without a certificate. Anyone who can reach an open URL has full \
                  access while authentication is disabled. If this network is private, add this to each server's \
                  configuration, with that server's addresses:",
             );
             // The lines are never wrapped, so that they can be copied.
-            for line in &self.client_url_lines {
-                let _ = writeln!(text, "{:14}{line}", "");
-            }
+            text.0.extend(self.client_url_lines.iter().map(|line| format!("  {line}\n")));
         }
-        text
+        text.0
     }
 
     /// Shows the plan, and returns whether to carry it out. A dry run is complete if this returns false.
@@ -266,7 +297,7 @@ impl RestoreSummary {
 
         if args.dry_run {
             if !output::print_structured(self, args.output)? {
-                output::print_stdout(&format!("Dry run: nothing was changed. The plan is:\n{}", self.to_text()))?;
+                output::print_stdout(&format!("{DRY_RUN_SENTENCE}\n{}", self.to_text()))?;
             }
             return Ok(false);
         }
@@ -300,10 +331,11 @@ impl RestoreSummary {
         notes: Vec<String>,
         advice: &[String],
     ) -> Result<(), AppError> {
-        let notes = self.add_notes(notes).iter().map(|note| output::labelled_row("note", &escape_control(note)));
-        let notes: String = notes.collect();
+        let mut new_notes = PlanText::default();
+        self.add_notes(notes).iter().for_each(|note| new_notes.note(note));
+
         if !output::print_structured(self, format)? {
-            output::print_stderr(&notes);
+            output::print_stderr(&new_notes.0);
             output::print_stdout(&closing_text(&self.notes, advice))?;
         }
         Ok(())

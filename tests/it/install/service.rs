@@ -88,7 +88,7 @@ fn the_service_is_never_reset_by_accident() {
     machine.must("sleep 7");
     assert_eq!(machine.must(ended), "ActiveState=failed ExecMainStatus=4 ");
     let journal = machine.must("journalctl --no-pager -o cat -u quorate-server");
-    assert_eq!(journal.matches("This server is now the only member of a new").count(), 1, "{journal}");
+    assert_eq!(journal.matches("can be restarted without the flags").count(), 1, "{journal}");
     machine.must("sed -i '/cluster-reset/d' /etc/quorate/config.yaml && systemctl start quorate-server");
     assert_eq!(machine.must("quorate etcdctl get a --print-value-only"), "1\n");
 }

@@ -29,9 +29,9 @@ fn a_lost_quorum_is_reset_without_losing_a_write(etcd: &Etcd) {
     eventually("etcd to be gone", || (!is_running(child)).then_some(()));
     let ledger = writer.stop();
     let before = epoch(&node);
-    let ran = node.run_server_with(&["--cluster-reset"]);
+    let ran = node.run_server_with(&["--cluster-reset", "--verbose"]);
     restored(&ran);
-    assert!(said(&ran).contains("3 members"), "{}", ran.err);
+    assert!(said(&ran).contains("3 before, 1 after"), "{}", ran.err);
     // What has to be done on the other two.
     assert!(said(&ran).contains("server/db/etcd"), "{}", ran.err);
     left_nothing(&node);

@@ -323,7 +323,7 @@ fn a_dry_run_says_it_all_and_touches_nothing() {
     for fact in ["keys ", " 1\n", &revision, &raised, "etcd-old-"] {
         assert!(ran.succeeds().contains(fact), "{fact}: {ran:?}");
     }
-    assert!(node.run_server_with(&["--cluster-reset", "--dry-run"]).succeeds().contains("revision  "));
+    assert!(node.run_server_with(&["--cluster-reset", "--dry-run", "-v"]).succeeds().contains("revision  "));
     node.run_server_with(&["--undo-reset", "--dry-run"]).fails(ErrorCode::NoEarlierData, &[]);
     assert_eq!(crate::restore::everything(&node.data_dir), before);
     let empty = Node::new(&Etcd::usual());

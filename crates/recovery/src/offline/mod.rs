@@ -527,7 +527,8 @@ async fn announce_and_replace_data(
     peers: &PeerCheck,
 ) -> Result<RecoveryReport, AppError> {
     if !peers.silent.is_empty() {
-        tracing::warn!(
+        // The plan and the report have this warning.
+        tracing::info!(
             silent = peers.silent.join(", "),
             "these servers did not respond. If they are still running behind a network partition, they will continue \
              without this server"

@@ -213,6 +213,7 @@ async fn draft_plan(
         exact_name: source.exact_name.clone(),
         origin: source.describe(),
         revision: 0,
+        bumped_revision: None,
         keys: 0,
         db_size,
         servers: roles,
@@ -258,12 +259,9 @@ async fn dry_run(
     let bump = revision_bump(state, source.backup.manifest.as_ref()).await?;
     if !bump.is_none() {
         // The real restore computes the bump again, from a later time and revision.
-        let before = passed.revision;
         let after = bump.apply(passed.revision)?;
-        plan.notes.push(format!(
-            "the revision will be bumped from {before} to about {after}, so that clients that watch keys list them \
-             again"
-        ));
+        plan.bumped_revision = Some(after);
+        plan.notes.push(quorate_api::restore_all::bump_note(passed.revision, after));
     }
 
     let dropped = if keeps_leases(request) { DroppedLeases::default() } else { leases };

@@ -17,6 +17,11 @@ pub fn zoned_second(ms: u64) -> String {
     to_utc(ms).with_timezone(&Local).format("%Y-%m-%d %H:%M:%S %:z").to_string()
 }
 
+/// Returns the words that end the description of a moment.
+pub(crate) fn revision_suffix(revision: i64) -> String {
+    format!(", at revision {revision}")
+}
+
 /// Returns the next step for a moment that cannot be restored.
 pub(super) fn nearest_moments(nearest: &NearestWindows) -> String {
     let describe = |window: &ArchiveWindow, revision: i64, ms: u64| {

@@ -326,7 +326,8 @@ impl ArchiveReader {
         let manifest = describe_result(Manifest { seal, ..found.manifest }, &open.verified, time_ms)?;
         manifest.write(&options.dir)?;
         let when = if facts.time.is_none_or(|time| time.is_late) { "from before" } else { "as of" };
-        let summary = format!("the data {when} {}, at revision {}", zoned_time(time_ms), point.revision);
+        let summary =
+            format!("the data {when} {}{}", zoned_time(time_ms), super::describe::revision_suffix(point.revision));
         let users = self.users_note(&open.verified, base);
         let notes = users.into_iter().chain(leases_note(facts)).collect();
         Ok((ReplayedSnapshot { path, open, manifest, point: point.clone(), summary, notes }, unsigned))
