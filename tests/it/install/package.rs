@@ -1,6 +1,8 @@
 //! The Debian package.
 
-use crate::install::machine::Machine;
+use std::fs;
+
+use crate::install::machine::{Machine, Tree};
 use crate::kit::eventually;
 
 #[test]
@@ -21,7 +23,7 @@ fn a_package_is_installed_upgraded_removed_and_purged_and_the_data_stays() {
     // An upgrade does not restart every member of a cluster at once.
     let pid = machine.main_pid();
     machine.must("echo '# mine' >>/etc/quorate/config.yaml");
-    let upgraded = machine.must("dpkg -i --force-confold /dist/*.deb 2>&1");
+    let upgraded = machine.must("dpkg -i /dist/*.deb 2>&1");
     assert!(upgraded.contains("systemctl restart quorate-server"), "{upgraded}");
     assert!(upgraded.contains("quorate rolling-restart"), "{upgraded}");
     assert_eq!(machine.main_pid(), pid);
@@ -50,11 +52,39 @@ fn a_package_is_installed_upgraded_removed_and_purged_and_the_data_stays() {
     machine.must("dpkg -r quorate 2>&1");
     assert_eq!(machine.etcds(), Vec::<String>::new());
     machine.must("test -d /var/lib/quorate/server/db/etcd/member && test -f /etc/quorate/config.yaml");
-    machine.must("dpkg -i --force-confold /dist/*.deb 2>&1 && systemctl start quorate-server");
+    machine.must("dpkg -i /dist/*.deb 2>&1 && systemctl start quorate-server");
     assert_eq!(machine.must("quorate etcdctl get a --print-value-only"), "1\n");
 
     let purged = machine.must("dpkg -P quorate 2>&1");
     assert!(purged.contains("/var/lib/quorate"), "{purged}");
     machine
         .must("test -d /var/lib/quorate/server/db/etcd/member && ! test -e /etc/quorate && ! test -e /usr/bin/quorate");
+}
+
+/// Repacks the package as `/root/earlier.deb`, with an earlier version and a different sample configuration.
+const BUILD_EARLIER_PACKAGE: &str = "cd /root && dpkg-deb --raw-extract /dist/*.deb earlier \
+    && sed -i 's/^Version: .*/Version: 0.0.1/' earlier/DEBIAN/control \
+    && find earlier -name config.yaml -exec sed -i '1i # earlier sample' {} + \
+    && dpkg-deb -Znone --build earlier earlier.deb";
+
+/// If the configuration were a conffile, dpkg would replace an unedited file, and would prompt for an edited file. The
+/// prompt fails without a terminal.
+#[test]
+fn upgrade_keeps_the_configuration_when_the_sample_has_changed() {
+    let Some(tree) = Tree::new() else { return };
+    let config = tree.root().join("etc/quorate/config.yaml");
+    tree.run(BUILD_EARLIER_PACKAGE).succeeds();
+
+    for edit in ["", "node-name: edited\n"] {
+        tree.run("dpkg -i /root/earlier.deb").succeeds();
+        let before = fs::read_to_string(&config).unwrap() + edit;
+        assert!(before.starts_with("# earlier sample\n"), "{before}");
+        fs::write(&config, &before).unwrap();
+
+        tree.run("dpkg -i /dist/*.deb").succeeds();
+        assert_eq!(fs::read_to_string(&config).unwrap(), before);
+        assert_eq!(tree.run("find /etc/quorate -type f").succeeds(), "/etc/quorate/config.yaml\n");
+
+        tree.run("dpkg --purge quorate && ! test -e /etc/quorate").succeeds();
+    }
 }
