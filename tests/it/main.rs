@@ -26,6 +26,7 @@ mod released_signatures;
 mod restore;
 mod robustness;
 mod s3;
+mod samples;
 mod snapshot;
 mod structure;
 mod trust;

@@ -98,6 +98,12 @@ impl Network {
         must(&["-n", &self.namespace(node), "address", act, &address, "dev", "eth0"]);
     }
 
+    /// Gives a node `address` instead of its usual address, which the other methods of this type then cannot use.
+    pub fn replace_address(&self, node: usize, address: &str) {
+        self.set_address(node, false);
+        must(&["-n", &self.namespace(node), "address", "add", &format!("{address}/24"), "dev", "eth0"]);
+    }
+
     /// Gives a node an address in a second network, such as a network for clients, and returns that address.
     pub fn add_second_address(&self, node: usize) -> IpAddr {
         let address = Ipv4Addr::new(10, 78, 0, u8::try_from(node + 1).unwrap());

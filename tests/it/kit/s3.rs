@@ -125,7 +125,7 @@ pub struct Store {
 impl Store {
     /// Starts a server that uses plain HTTP.
     pub fn start() -> Self {
-        Self::with(None, Ipv4Addr::LOCALHOST.into())
+        Self::with(None, (Ipv4Addr::LOCALHOST, 0).into())
     }
 
     /// Starts a server that uses TLS, with a certificate for 127.0.0.1 and localhost.
@@ -135,9 +135,14 @@ impl Store {
 
     /// Like [`Self::start_tls`], but on another address, such as a node's address in a test network.
     pub fn start_tls_on(address: IpAddr) -> Self {
+        Self::start_tls_as("localhost", (address, 0).into())
+    }
+
+    /// Starts a server at `address` that uses TLS, with a certificate for that address and the DNS name `name`.
+    pub fn start_tls_as(name: &str, address: SocketAddr) -> Self {
         let ca = super::new_authority();
         let key = rcgen::KeyPair::generate().unwrap();
-        let leaf = rcgen::CertificateParams::new(vec![address.to_string(), "localhost".into()]).unwrap();
+        let leaf = rcgen::CertificateParams::new(vec![address.ip().to_string(), name.into()]).unwrap();
         let leaf = leaf.signed_by(&key, &ca).unwrap();
         let provider = Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
@@ -152,7 +157,7 @@ impl Store {
         Self::with(Some((config, ca.pem())), address)
     }
 
-    fn with(tls: Option<(ServerConfig, String)>, address: IpAddr) -> Self {
+    fn with(tls: Option<(ServerConfig, String)>, address: SocketAddr) -> Self {
         let root = tempfile::Builder::new().prefix("quorate-test-s3-").tempdir().unwrap();
         fs::create_dir(root.path().join(BUCKET)).unwrap();
         let mut builder = S3ServiceBuilder::new(s3s_fs::FileSystem::new(root.path()).unwrap());
@@ -161,7 +166,7 @@ impl Store {
         let service = builder.build();
         let state = Arc::new(State { root: root.path().join(BUCKET), ..State::default() });
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let listener = runtime.block_on(TcpListener::bind((address, 0))).unwrap();
+        let listener = runtime.block_on(TcpListener::bind(address)).unwrap();
         let address = listener.local_addr().unwrap();
         let (acceptor, ca) = match tls {
             Some((config, ca)) => (Some(TlsAcceptor::from(Arc::new(config))), Some(ca)),

@@ -82,7 +82,7 @@ fn check_reports_each_state_of_versioning() {
 /// The manual claimed that Object Lock prevents deletion, and did not say how to get hidden backups back.
 #[test]
 fn documented_commands_recover_hidden_backups_from_a_locked_bucket() {
-    const BUCKET: &str = "etcd-snapshots";
+    const BUCKET: &str = "backups";
     let Some(moto) = moto_with_tools() else { return };
     for bucket in [BUCKET, "no-retention"] {
         moto.make(bucket, "x-amz-bucket-object-lock-enabled: true\r\n");
