@@ -21,9 +21,10 @@ use crate::cli::confirm;
 use crate::cli::etcd_snapshot::backups_list;
 use crate::cli::etcd_snapshot::context::absolute_dir;
 use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection};
+use crate::cli::etcd_snapshot::sentences::format_warning;
 use crate::cli::key_options::KeyOptions;
 use crate::cli::options::S3Options;
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::output::{self, OutputFormat, Verbosity};
 use crate::cli::request::block_on;
 use crate::cli::status::fetch_fresh;
 
@@ -31,12 +32,12 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Show what can be restored
 ///
-/// This shows the newest state, how much of it is in the bucket, the periods that `quorate restore --to` can return to,
-/// and the snapshots.
+/// This shows the newest state, the periods that `quorate restore --to` can return to, the snapshots, and what would be
+/// lost together with the servers.
 ///
-/// A restore or a reset starts a new timeline, which replaces the previous timeline. This command lists the timelines
-/// that nothing has replaced. There are several if clusters share a folder, or if a restored copy has uploaded backups
-/// beside its original.
+/// A timeline is the history of a cluster's data since its last restore or reset. The command only names timelines if
+/// you may have to choose between them, for example because clusters share a folder, or because a restored copy has
+/// uploaded backups beside its original.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -55,6 +56,8 @@ pub(in crate::cli) struct BackupsArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+    #[command(flatten)]
+    verbosity: Verbosity,
     #[command(flatten)]
     keys: KeyOptions,
     #[command(flatten)]
@@ -130,6 +133,7 @@ diagnostic! { AbandonError {
 }}
 
 pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppExitCode, AppError> {
+    args.verbosity.apply();
     let mut given = args.keys.merged_over(&args.s3.merged_over(given));
     if let Some(url) = &args.url {
         crate::cli::restore::check_scheme(url)?;
@@ -140,7 +144,9 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     let dir = absolute_dir(args.dir.as_deref())?;
     let context = SnapshotContext::load(&config, &given, dir)?;
     if config.snapshot.s3.is_configured() && !config.snapshot.s3.is_on && !args.which.local {
-        output::print_note("quorate: warning: the bucket is not searched, because etcd-s3 is off; add --s3\n");
+        output::print_note(&format_warning(
+            "the bucket is not searched, because etcd-s3 is off. To search it, add --s3",
+        ));
     }
 
     // The figure is about the server's own bucket, so it would mislead beside any other listing.
@@ -166,17 +172,19 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
                 let doubt = doubt.to_report();
                 let next = doubt.next.as_deref().map(|next| output::format_next_step(next, 2)).unwrap_or_default();
                 let what = doubt.message_with_causes();
-                output::print_stderr(&format!("quorate: warning: the newest state may be ambiguous: {what}\n{next}"));
+                let warning = format_warning(&format!("the newest state may be ambiguous: {what}"));
+                output::print_stderr(&(warning + &next));
             }
             let questions = warnings.into_iter().filter(|warning| warning.code == ErrorCode::SnapshotAmbiguous);
             for warning in questions.chain(catalog.move_warning(&config.invocation)) {
                 let next = output::format_next_step(&warning.next, 2);
-                output::print_stderr(&format!("quorate: warning: {}\n{next}", warning.message));
+                output::print_stderr(&(format_warning(&warning.message) + &next));
             }
 
             if catalog.choice.candidates().len() > 1 {
                 output::print_note(&format!(
-                    "quorate: latest and moments are ambiguous. Restore a newest state by its name, or run: {}\n",
+                    "Times and `latest` are ambiguous. Restore a newest state by its name, or give up a \
+                     timeline:\n  {}\n",
                     context.abandon_command(&given)
                 ));
             }

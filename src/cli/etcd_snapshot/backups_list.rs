@@ -9,7 +9,8 @@ use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
-use quorate_plan::at_risk::DataAtRisk;
+use quorate_plan::at_risk::{DataAtRisk, RiskExtent};
+use quorate_plan::command::listed;
 use quorate_plan::history::graph::History;
 use quorate_plan::history::newest::RestorablePoint;
 use quorate_plan::history::shortfall::BackupShortfall;
@@ -22,8 +23,10 @@ use serde::Serialize;
 
 use crate::cli::output::{self, OutputFormat, labelled_row};
 
-/// The number of windows and of snapshots that the text shows for one history.
-const MAX_ROWS: usize = 5;
+/// The number of periods that the text shows for one history, unless it is verbose.
+const MAX_PERIODS: usize = 3;
+/// The number of snapshots that the text shows for one history, unless it is verbose.
+const MAX_SNAPSHOTS: usize = 5;
 
 /// One history in JSON output. Fields may be added, but are never renamed.
 #[derive(Debug, Serialize)]
@@ -109,7 +112,7 @@ fn snapshots(catalog: &Catalog, history: &History) -> Vec<SnapshotItem> {
     let copies = catalog
         .listing_of(history)
         .into_iter()
-        .map(|(listed, location)| SnapshotCopy::new(FoundSnapshot { listed: listed.clone(), location }.into(), None));
+        .map(|(file, location)| SnapshotCopy::new(FoundSnapshot { listed: file.clone(), location }.into(), None));
     let item = |entry: InventoryEntry| SnapshotItem {
         is_local: entry.copies.iter().any(|copy| !copy.is_in_s3()),
         is_in_bucket: entry.copies.iter().any(SnapshotCopy::is_in_s3),
@@ -147,25 +150,57 @@ fn describe(catalog: &Catalog, history: &History, windows: &[ArchiveWindow]) -> 
     }
 }
 
-/// Says how much would be lost together with this server.
-fn bucket_row(catalog: &Catalog, item: &HistoryItem) -> Option<String> {
+/// Describes how much would be lost together with this server, unless the row for `at_risk` already does. The two rows
+/// come from different listings of the bucket, so they could contradict each other.
+fn bucket_row(catalog: &Catalog, item: &HistoryItem, at_risk: Option<&DataAtRisk>) -> Option<String> {
     let newest = item.newest.as_ref()?;
+    let is_covered = item.is_selected && at_risk.is_some_and(|risk| risk.extent != RiskExtent::Unknown);
+
     let text = match &item.newest_in_bucket {
         _ if catalog.bucket_failure.is_some() => "unknown, because the bucket cannot be listed".to_owned(),
+        None if item.is_selected && catalog.bucket.is_some() => {
+            quorate_base::error::with_given_flags("has nothing yet. To upload a snapshot now: quorate backup")
+        }
+        _ if is_covered => return None,
         _ if catalog.bucket.is_none() => "not used, so these backups would be lost together with their disk".to_owned(),
-        None if !item.is_selected => "has nothing of this timeline".to_owned(),
-        None => quorate_base::error::with_given_flags("has nothing yet. To upload a snapshot now: quorate backup"),
-        Some(there) if there.revision == newest.revision => "has this state".to_owned(),
+        None => "has nothing of this timeline".to_owned(),
+        Some(there) if there.revision == newest.revision => "has the newest state".to_owned(),
         Some(there) => format!("ends at {}. Later writes are only on the servers", there.time_and_age()),
     };
     Some(labelled_row("bucket", &text))
 }
 
-/// Formats up to `MAX_ROWS` values, and labels the first row. `rest` is the command that lists all of them.
-fn list_rows(label: &str, values: &[String], rest: &str, s3_flags: &str) -> String {
-    let more = values.len().checked_sub(MAX_ROWS + 1).map(|_| format!("and {} more: {rest}", values.len() - MAX_ROWS));
+/// Describes the periods in which any moment can be restored, newest first.
+fn describe_periods(windows: &[WindowItem], at_risk: Option<&DataAtRisk>, is_verbose: bool) -> Vec<String> {
+    let current = at_risk.filter(|risk| risk.writes == Some(0)).and_then(|risk| risk.safe_point.as_ref());
+
+    let describe = |window: &WindowItem| {
+        let WindowItem { timeline, first_revision, last_revision, from, to } = window;
+        let is_open = current.is_some_and(|point| point.timeline == *timeline && point.revision == *last_revision);
+        let period = if is_open {
+            format!("{} to now", exact_time(*from))
+        } else if from < to {
+            format!("{} to {}", exact_time(*from), exact_time(*to))
+        } else if is_verbose {
+            format!("only {}", exact_time(*from))
+        } else {
+            // A single moment, as just after a restore, is not a period.
+            return None;
+        };
+
+        let details = format!(", with revisions {first_revision} to {last_revision} of {timeline}");
+        Some(if is_verbose { period + &details } else { period })
+    };
+    windows.iter().filter_map(describe).collect()
+}
+
+/// Formats up to `limit` values, and labels the first row. `rest` is the command that lists all of them.
+fn list_rows(label: &str, values: &[String], limit: usize, rest: &str, s3_flags: &str) -> String {
+    let limit = if output::is_verbose() { values.len() } else { limit };
+    let more = (values.len() > limit).then(|| format!("and {} more: {rest}", values.len() - limit));
     let more = more.map(|more| quorate_base::error::with_given_flags(&more) + s3_flags);
-    let rows = values.iter().take(MAX_ROWS).chain(&more).enumerate();
+
+    let rows = values.iter().take(limit).chain(&more).enumerate();
     rows.map(|(index, value)| labelled_row(if index == 0 { label } else { "" }, value)).collect()
 }
 
@@ -179,7 +214,9 @@ fn headline(items: &[HistoryItem]) -> String {
         (_, 0) => String::new(),
         (Some(Some(newest)), _) => format!("The newest restorable state is from {}.\n", newest.time_and_age()),
         (Some(None), _) => "None of this cluster's backups can be restored.\n".to_owned(),
-        (None, count) => format!("Found the backups of {}, but none is selected.\n", output::plural(count, "timeline")),
+        (None, count) => {
+            format!("Found the backups of {}. Choose which to restore.\n", output::plural(count, "timeline"))
+        }
     }
 }
 
@@ -193,14 +230,20 @@ fn to_text(
 ) -> String {
     let mut text = String::new();
     if shows_ids {
-        let label = if item.is_selected { "selected" } else { "other" };
-        text += &labelled_row(label, &catalog.describe_timeline(&history.head));
+        text += &labelled_row("history", &catalog.describe_timeline(&history.head));
+        if item.is_selected {
+            text += &labelled_row("", "Times and `latest` refer to this timeline.");
+        }
         if let Some(newest) = &item.newest {
             text += &labelled_row("newest", &newest.name);
-            text += &labelled_row("written", &newest.time_and_age());
+            // The headline has the time of the selected history.
+            if !item.is_selected {
+                text += &labelled_row("written", &newest.time_and_age());
+            }
         }
-    } else if !item.servers.is_empty() {
-        text += &labelled_row("taken by", &escape_control(&item.servers.join(", ")));
+    } else if !item.servers.is_empty() && catalog.viewer.timeline.as_ref() != Some(&item.timeline) {
+        let servers: Vec<&str> = item.servers.iter().map(String::as_str).collect();
+        text += &labelled_row("from", &escape_control(&format!("the cluster of {}", listed(&servers))));
     }
 
     let shortfall = catalog.newest(history).and_then(|one| catalog.shortfall(history, &one.point, "this state"));
@@ -208,15 +251,9 @@ fn to_text(
     let unopened = catalog.newest(history).and_then(|newest| catalog.newer_with_other_token(&newest));
     text.extend(unopened.map(|name| labelled_row("newer", &format!("{name} needs another token"))));
     text.extend(catalog.needs_retrieval(history).then(|| labelled_row("note", RETRIEVAL_NOTE)));
-    text.extend(bucket_row(catalog, item));
 
-    let current = at_risk.filter(|risk| risk.writes == Some(0)).and_then(|risk| risk.safe_point.as_ref());
-    let windows = item.windows.iter().map(|window| {
-        let is_open =
-            current.is_some_and(|point| point.timeline == window.timeline && point.revision == window.last_revision);
-        format!("{} to {}", exact_time(window.from), if is_open { "now".to_owned() } else { exact_time(window.to) })
-    });
-    text += &list_rows("any time", &windows.collect::<Vec<_>>(), "quorate etcd-snapshot changes --windows", s3_flags);
+    let periods = describe_periods(&item.windows, at_risk, output::is_verbose());
+    text += &list_rows("any time", &periods, MAX_PERIODS, "quorate etcd-snapshot changes --windows", s3_flags);
 
     let snapshots = item.snapshots.iter().map(|snapshot| {
         let place = match (snapshot.is_local, snapshot.is_in_bucket) {
@@ -226,11 +263,13 @@ fn to_text(
         };
         format!("{} ({}, {place})", escape_control(&snapshot.point.name), snapshot.point.age())
     });
-    text += &list_rows("snapshots", &snapshots.collect::<Vec<_>>(), "quorate etcd-snapshot ls", s3_flags);
+    text +=
+        &list_rows("snapshots", &snapshots.collect::<Vec<_>>(), MAX_SNAPSHOTS, "quorate etcd-snapshot ls", s3_flags);
+    text.extend(bucket_row(catalog, item, at_risk));
 
     let replaced: Vec<String> = item.replaced.iter().map(ToString::to_string).collect();
     if shows_ids && !replaced.is_empty() {
-        text += &labelled_row("replaces", &replaced.join(", "));
+        text += &labelled_row("earlier", &format!("{} (before a restore or reset)", replaced.join(", ")));
     }
     text.extend(catalog.rollback_note(history).map(|note| labelled_row("note", &note)));
     text
@@ -261,13 +300,17 @@ pub(super) fn print(
     let is_settled = |item: &HistoryItem| {
         item.is_selected && (item.replaced.is_empty() || catalog.viewer.timeline.as_ref() == Some(&item.timeline))
     };
-    let shows_ids = items.len() > 1 || !items.iter().all(is_settled);
+    let shows_ids = output::is_verbose() || items.len() > 1 || !items.iter().all(is_settled);
     let texts: Vec<String> = histories
         .iter()
         .zip(&items)
         .map(|(history, item)| to_text(catalog, history, item, at_risk, shows_ids, s3_flags))
         .collect();
     output::print_stdout(&format!("{}{}", headline(&items), texts.join("\n")))?;
+
+    if histories.is_empty() && catalog.bucket_failure.is_none() {
+        output::print_note(&format!("Found no backups with a manifest in {}\n", catalog.places.join(" or ")));
+    }
 
     if let Some(risk) = at_risk {
         let remedy = risk.remedy().map(|remedy| labelled_row("", remedy)).unwrap_or_default();
@@ -278,8 +321,25 @@ pub(super) fn print(
         ))?;
     }
 
-    if histories.is_empty() && catalog.bucket_failure.is_none() {
-        output::print_note(&format!("quorate: found no backups with a manifest in {}\n", catalog.places.join(" or ")));
-    }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_moment_is_only_a_period_if_it_lasts_until_now() {
+        let timeline = Timeline::first("a");
+        let window =
+            |to| WindowItem { timeline: timeline.clone(), first_revision: 7, last_revision: 7, from: 5000, to };
+        let safe_point = Some(ArchivePoint { timeline: timeline.clone(), revision: 7 });
+        let risk = DataAtRisk { writes: Some(0), safe_point, ..DataAtRisk::default() };
+        let start = zoned_second(5000);
+
+        assert_eq!(describe_periods(&[window(5000)], None, false), [""; 0]);
+        assert_eq!(describe_periods(&[window(5000)], Some(&risk), false), [format!("{start} to now")]);
+        assert_eq!(describe_periods(&[window(6000)], None, false), [format!("{start} to {}", zoned_second(6000))]);
+        assert!(describe_periods(&[window(5000)], None, true)[0].contains(&timeline.to_string()));
+    }
 }

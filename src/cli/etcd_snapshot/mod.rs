@@ -25,6 +25,7 @@ pub(super) mod restore_members;
 mod retention_args;
 mod s3_check;
 mod save;
+pub(super) mod sentences;
 mod status;
 mod verify;
 

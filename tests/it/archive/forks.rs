@@ -140,7 +140,7 @@ fn repairs_see_the_archive_from_before_a_fork() {
 
     node.quorate(&["undelete", "deleted", "--yes"]).succeeds();
     node.abandon_conflicts(ErrorCode::EtcdWentBack);
-    let preview = node.quorate(&["revert", "overwritten", "--dry-run"]);
+    let preview = node.quorate(&["revert", "overwritten", "--dry-run", "--verbose"]);
     assert!(preview.succeeds().contains(&format!("revision {good}")), "{preview:#?}");
     node.quorate(&["revert", "overwritten", &format!("--to={good}"), "--yes"]).succeeds();
     assert_eq!(["deleted", "overwritten"].map(|key| value(&node, key)), ["wanted", "good"]);

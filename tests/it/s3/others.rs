@@ -323,7 +323,7 @@ fn deep_archive_is_not_restorable_now_unless_changes_are_uploaded() {
     node.etcdctl(&["put", "a", "2"]);
     crate::archive::bucket::wait_uploaded(&node);
     node.stop();
-    let backups = || node.quorate(&["backups", "--s3"]).succeeds().to_owned();
+    let backups = || node.quorate(&["backups", "--s3", "--verbose"]).succeeds().to_owned();
     assert!(!backups().contains("retrieved"), "{}", backups());
     moto.move_to_glacier("prod/.changes/", "/bases/");
     assert!(backups().contains("retrieved") && backups().contains("any time"), "{}", backups());

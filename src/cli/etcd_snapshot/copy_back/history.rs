@@ -21,11 +21,12 @@ use super::selection::parse_namespace_name;
 use super::transfer;
 use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::etcd_snapshot::context::{SnapshotContext, StoreSelection, absolute_dir, temporary_dir};
+use crate::cli::etcd_snapshot::sentences::format_warning;
 use crate::cli::external_access::EtcdctlFlags;
 use crate::cli::key_argument::KeyArgument;
 use crate::cli::key_options::KeyOptions;
 use crate::cli::options::S3Options;
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::output::{self, OutputFormat, Verbosity};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::{confirm, interrupt};
 
@@ -72,6 +73,8 @@ pub(super) struct HistoryFlags {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: OutputFormat,
+    #[command(flatten)]
+    verbosity: Verbosity,
     /// Snapshot directory [default: the running server's etcd-snapshot-dir, or else the configured value]
     #[arg(long, value_name = "DIR", hide_short_help = true)]
     dir: Option<PathBuf>,
@@ -141,7 +144,7 @@ impl RepairFrontend for SnapshotContext {
     }
 
     fn warn(&self, warning: &str) {
-        output::print_stderr(&format!("quorate: warning: {warning}\n"));
+        output::print_stderr(&format_warning(warning));
     }
 }
 
@@ -152,6 +155,7 @@ impl HistoryFlags {
         global: &RawOptions,
         scope: &KeyScope,
     ) -> Result<(RawOptions, SnapshotContext), AppError> {
+        self.verbosity.apply();
         scope.validate()?;
         let given = self.keys.merged_over(&self.s3.merged_over(global));
         let config = load_config(&given, CommandAccess::Write)?;

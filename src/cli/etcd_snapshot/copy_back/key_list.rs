@@ -8,8 +8,9 @@ use quorate_recovery::copy_back::plan::{MAX_LISTED_KEYS, RepairPlan};
 use quorate_snapshot::display::escape_key;
 use serde::{Serialize, Serializer};
 
+use crate::cli::etcd_snapshot::sentences::{format_sentence, format_warning};
 use crate::cli::key_argument::{key_item, shortened_key};
-use crate::cli::output::{self, plural};
+use crate::cli::output::plural;
 
 /// Serializes keys as a list of objects with `key` or `key_hex`.
 pub(super) struct KeyItems<I>(pub I);
@@ -31,44 +32,41 @@ impl PlanText {
         Self { text: String::new(), limit: if is_dry_run { usize::MAX } else { MAX_LISTED_KEYS } }
     }
 
-    pub(super) fn row(&mut self, label: &str, value: &str) {
-        self.text += &output::labelled_row(label, &escape_control(value));
+    pub(super) fn sentence(&mut self, text: &str) {
+        self.text += &format_sentence(&escape_control(text));
     }
 
-    /// Lists `keys`, unless there are none. `[one, many]` follow their number.
-    pub(super) fn keys<'a>(
+    pub(super) fn warning(&mut self, text: &str) {
+        self.text += &format_warning(text);
+    }
+
+    /// Lists `keys` below a sentence that begins with `verb`, unless there are none. `[one, many]` follow their number.
+    pub(super) fn section<'a>(
         &mut self,
-        label: &str,
+        verb: &str,
         [one, many]: [&str; 2],
         keys: impl Iterator<Item = &'a Vec<u8>> + Clone,
     ) {
         let count = keys.clone().count();
-        if count > 0 {
-            self.row(label, &format!("{} {}", plural(count, "key"), if count == 1 { one } else { many }));
+        if count == 0 {
+            return;
         }
+
+        self.sentence(&format!("{verb} {} {}:", plural(count, "key"), if count == 1 { one } else { many }));
         for key in keys.take(self.limit) {
-            let _ = writeln!(self.text, "{:14}{}", "", shortened_key(key));
+            let _ = writeln!(self.text, "  {}", shortened_key(key));
         }
         if count > self.limit {
-            let _ = writeln!(self.text, "{:14}and {} more; --dry-run lists them all", "", count - self.limit);
+            let _ = writeln!(self.text, "  and {} more; --dry-run lists them all", count - self.limit);
         }
     }
 
     pub(super) fn values(&mut self, planned: &[PlannedKey]) {
         for PlannedKey { key, current, restored, .. } in planned {
-            self.row("value", key);
-            for (when, value) in [("now:", current), ("after:", restored)] {
-                let _ =
-                    writeln!(self.text, "{:14}{when:7}{}", "", escape_control(value.as_deref().unwrap_or("(no key)")));
+            let _ = writeln!(self.text, "The value of {}:", escape_control(key));
+            for (when, value) in [("now", current), ("after", restored)] {
+                let _ = writeln!(self.text, "  {when:7}{}", escape_control(value.as_deref().unwrap_or("(no key)")));
             }
-        }
-    }
-
-    pub(super) fn notes(&mut self, notes: &[String]) {
-        for note in notes {
-            // A command in a note must stay on one line, so that it can be copied.
-            self.text += "  note      ";
-            self.text += output::format_advice(note, 12).trim_start();
         }
     }
 }
@@ -78,4 +76,24 @@ pub(super) fn key_lines(wanted: &RepairPlan) -> String {
     let line =
         |key: &Vec<u8>| format!("{} {}\n", if wanted.differing.contains_key(key) { '~' } else { '+' }, escape_key(key));
     wanted.keys.keys().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn section_counts_its_keys_and_only_a_dry_run_lists_all() {
+        let keys: Vec<Vec<u8>> = (0..=MAX_LISTED_KEYS).map(|number| format!("/a/{number}").into_bytes()).collect();
+        let render = |keys: &[Vec<u8>], is_dry_run| {
+            let mut plan = PlanText::new(is_dry_run);
+            plan.section("Skip", ["that exists again", "that exist again"], keys.iter());
+            plan.text
+        };
+
+        assert_eq!(render(&[], false), "");
+        assert_eq!(render(&keys[..1], false), "Skip 1 key that exists again:\n  /a/0\n");
+        assert!(render(&keys, false).ends_with("  and 1 more; --dry-run lists them all\n"));
+        assert!(render(&keys, true).ends_with(&format!("  /a/{MAX_LISTED_KEYS}\n")));
+    }
 }

@@ -12,7 +12,9 @@ use quorate_recovery::copy_back::plan::RepairPlan;
 use quorate_recovery::retired::{self, RetiredData};
 
 use super::key_list::key_lines;
+use super::result::leased_note;
 use crate::cli::confirm;
+use crate::cli::etcd_snapshot::sentences::{format_sentence, format_warning};
 use crate::cli::output::{self, OutputFormat, plural};
 
 #[derive(Debug, thiserror::Error)]
@@ -59,10 +61,10 @@ pub(super) fn select(config: &Config, old: &RetiredData, keys: &mut SelectedKeys
 impl LostWrites {
     pub(super) fn warn_if_inexact(&self) {
         if !self.is_exact {
-            output::print_stderr(
-                "quorate: warning: it is not known exactly where the lost writes begin, so the list may include keys \
-                 that the cluster has deleted on purpose. Leave those out with --exclude\n",
-            );
+            output::print_stderr(&format_warning(
+                "it is not known exactly where the lost writes begin, so the list may include keys \
+                 that the cluster has deleted on purpose. Leave those out with --exclude",
+            ));
         }
     }
 
@@ -87,16 +89,13 @@ impl LostWrites {
 
     /// Says which of the lost writes are not covered.
     pub(super) fn closing_note(&self, wanted: &RepairPlan, overwrites: bool) -> String {
-        let mut notes = vec!["lost deletions are not repeated".to_owned()];
+        let mut text = format_warning("lost deletions are not repeated");
         if self.leased > 0 {
-            notes.push(format!("left out {} with a lease", plural(self.leased, "key")));
+            text += &leased_note(self.leased);
         }
         if !overwrites && !wanted.existing.is_empty() {
-            let keys = plural(wanted.existing.len(), "existing key");
-            notes.push(format!(
-                "skipped {keys}. To replace any value that differs from the lost write, add --overwrite"
-            ));
+            text += &format_sentence("To replace existing values that differ from the lost writes, add --overwrite");
         }
-        notes.iter().flat_map(|note| ["quorate: ", note, "\n"]).collect()
+        text
     }
 }

@@ -4,6 +4,7 @@
 mod history;
 mod key_list;
 mod lost_writes;
+mod result;
 pub(in crate::cli) mod revert;
 mod selection;
 mod transfer;
@@ -33,9 +34,10 @@ use self::key_list::key_lines;
 use self::selection::{SelectionFlags, texts};
 use crate::cli::etcd_snapshot::browse::browse_error;
 use crate::cli::etcd_snapshot::context::SnapshotContext;
+use crate::cli::etcd_snapshot::sentences::{format_sentence, format_warning};
 use crate::cli::external_access::EtcdctlFlags;
 use crate::cli::key_argument::key_item;
-use crate::cli::output::{OutputFormat, plural};
+use crate::cli::output::{OutputFormat, Verbosity, plural};
 use crate::cli::{confirm, interrupt, output};
 
 /// Copy keys from a snapshot back into the running etcd
@@ -77,6 +79,8 @@ pub(super) struct CopyBackArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+    #[command(flatten)]
+    verbosity: Verbosity,
     #[command(flatten)]
     etcd: EtcdctlFlags,
 }
@@ -151,6 +155,7 @@ pub(super) fn run(
     context: &SnapshotContext,
     args: &CopyBackArgs,
 ) -> Result<AppExitCode, AppError> {
+    args.verbosity.apply();
     validate_selection(args)?;
     let external = args.etcd.resolve(config, given)?.into_external();
     let old = if args.lost_writes { Some(lost_writes::find_old_data(config, &args.snapshot)?) } else { None };
@@ -195,7 +200,7 @@ pub(super) fn run(
     let skipped = if let Some(lost) = &lost {
         lost.closing_note(&wanted, args.overwrite)
     } else if args.skip_leased {
-        format!("quorate: left out {} with a lease\n", plural(wanted.leased.len(), "key"))
+        result::leased_note(wanted.leased.len())
     } else {
         skipped_note(&snapshot, &summary, &mut writer, args)
     };
@@ -225,12 +230,15 @@ pub(super) fn run(
         return Err(incomplete);
     }
 
-    let ended = print_summary(&summary, args)?;
+    if !output::print_structured(&summary, args.output)? {
+        output::print_stdout(&result::describe(&summary, output::is_verbose()))?;
+    }
+    warn_about_leases(&summary);
     output::print_note(&skipped);
     if args.keys.all && args.keys.excluded.is_empty() && !args.lost_writes {
         print_retired_data_note(config, Path::new(&args.snapshot));
     }
-    Ok(ended)
+    Ok(AppExitCode::Done)
 }
 
 /// Returns a note about the existing keys that are skipped, or an empty string if there is nothing to say. Their values
@@ -246,12 +254,12 @@ fn skipped_note(
     }
     let differing = if summary.existing == summary.keys { count_differing(snapshot, writer, args) } else { None };
     let note = match differing {
-        None => "to replace existing keys that have a different value, add --overwrite".to_owned(),
-        Some(0) => "the existing keys already have the same values as in the snapshot".to_owned(),
+        None => "To replace existing keys that have a different value, add --overwrite".to_owned(),
+        Some(0) => "The existing keys already have the same values as in the snapshot".to_owned(),
         Some(1) => "1 existing key has a different value. To replace it, add --overwrite".to_owned(),
         Some(count) => format!("{count} existing keys have different values. To replace them, add --overwrite"),
     };
-    format!("quorate: {note}\n")
+    format_sentence(&note)
 }
 
 /// Counts the selected keys that have another value in etcd. Returns `None` if the values cannot be compared.
@@ -265,8 +273,9 @@ fn count_differing(snapshot: &SnapshotFile, writer: &mut KeyWriter<'_>, args: &C
 fn print_dry_run(summary: &CopyBackSummary, wanted: &RepairPlan, args: &CopyBackArgs) -> Result<AppExitCode, AppError> {
     let keys = || wanted.keys.keys().map(|key| (key, wanted.differing.contains_key(key)));
     if args.output == OutputFormat::Table {
-        output::print_stdout(&key_lines(wanted))?;
-        return print_summary(summary, args);
+        output::print_stdout(&(result::describe(summary, output::is_verbose()) + &key_lines(wanted)))?;
+        warn_about_leases(summary);
+        return Ok(AppExitCode::Done);
     }
     let mut result = serde_json::to_value(summary).unwrap_or_default();
     let item = |(key, overwrites): (&Vec<u8>, bool)| {
@@ -284,27 +293,26 @@ fn print_dry_run(summary: &CopyBackSummary, wanted: &RepairPlan, args: &CopyBack
 fn print_retired_data_note(config: &Config, given: &Path) {
     let is_given = |old: &RetiredData| old.path.canonicalize().ok() == given.canonicalize().ok();
     if retired::list(&config.data()).iter().any(|old| old.missing.is_some() && !old.is_undone && is_given(old)) {
-        output::print_note(&format!(
-            "quorate: every key from the old data now exists, but lost deletions are not replayed, and lost \
-             updates are only copied with --overwrite. Before you delete the data, save a snapshot and compare the \
-             two: {} latest {dir}\nquorate: this server's status shows a problem until you delete the old data: \
-             {}\n",
-            config.invocation.command("etcd-snapshot diff"),
-            config.invocation.delete_old(&shell::quote_path(given)),
-            dir = shell::quote_path(given)
-        ));
+        let dir = shell::quote_path(given);
+        let diff = config.invocation.command("etcd-snapshot diff");
+        output::print_note(&format_warning(&format!(
+            "every key from the old data now exists, but lost deletions are not repeated, and lost updates are only \
+             copied with --overwrite. Before you delete the data, save a snapshot and compare the two: {diff} latest \
+             {dir}"
+        )));
+
+        let delete = config.invocation.delete_old(&dir);
+        output::print_note(&format_sentence(&format!(
+            "This server's status shows a problem until you delete the old data: {delete}"
+        )));
     }
 }
 
-fn print_summary(summary: &CopyBackSummary, args: &CopyBackArgs) -> Result<AppExitCode, AppError> {
-    if !output::print_structured(summary, args.output)? {
-        output::print_stdout(&format!("{}\n", summary.to_text()))?;
-    }
+fn warn_about_leases(summary: &CopyBackSummary) {
     if summary.without_lease > 0 {
-        output::print_note(&format!(
-            "quorate: keys copied without their lease: {}; they no longer expire, so delete any that were locks\n",
-            summary.without_lease
-        ));
+        let keys = plural(summary.without_lease, "key");
+        output::print_note(&format_warning(&format!(
+            "leases are not copied, so {keys} will no longer expire. Delete any key that was a lock"
+        )));
     }
-    Ok(AppExitCode::Done)
 }

@@ -14,6 +14,7 @@ use quorate_snapshot::file::{self, SnapshotFile};
 use quorate_snapshot::verify::{self, VerifyOptions};
 
 use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext};
+use crate::cli::etcd_snapshot::sentences::format_warning;
 use crate::cli::output::{self, plural};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::runtime;
@@ -54,12 +55,12 @@ pub(super) fn warn_if_external(writer: &KeyWriter<'_>, plan: &RepairPlan) -> boo
     }
 
     let keys = plural(count, "key");
-    output::print_stderr(&format!("quorate: copying {keys} to {cluster}, which quorate does not run\n"));
+    output::print_stderr(&format_warning(&format!("this writes {keys} to {cluster}, which quorate does not run")));
     if plan.changed_keys().any(|key| key.starts_with(b"/registry/")) {
-        output::print_stderr(
-            "quorate: this bypasses Kubernetes' admission control, and objects whose owner is gone will be garbage \
-             collected again\n",
-        );
+        output::print_stderr(&format_warning(
+            "this bypasses Kubernetes' admission control, and objects whose owner is gone will be garbage \
+             collected again",
+        ));
     }
     true
 }
@@ -73,7 +74,7 @@ pub(super) fn warn(config: &Config, writer: &mut KeyWriter<'_>, plan: &mut Repai
         let is_local = writer.head(&first?).ok()?.cluster_id == member.cluster_id;
         is_local.then_some((member.db_in_use.unsigned_abs(), member.db_quota))
     });
-    plan.notes.iter().for_each(|note| output::print_stderr(&format!("quorate: warning: {note}\n")));
+    plan.notes.iter().for_each(|note| output::print_stderr(&format_warning(note)));
 }
 
 /// Carries out `plan` with a progress display. The first signal stops it after the current transaction.

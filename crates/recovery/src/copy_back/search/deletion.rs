@@ -62,6 +62,8 @@ pub struct UndeletePlan {
     pub values: Box<dyn ValueSource>,
     pub wanted: RepairPlan,
     pub notes: Vec<String>,
+    /// The only entry of `notes` that is not a warning. It explains how to read a key that had a lease.
+    pub lease_advice: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -353,7 +355,8 @@ pub fn plan(
 
     notes.extend(related);
     let source = wanted.leased.first().and_then(|key| leased.get(key)).unwrap_or(&before);
-    notes.extend(leased_note(request, &wanted, &source.to_string()));
+    let lease_advice = leased_note(request, &wanted, &source.to_string());
+    notes.extend(lease_advice.clone());
 
     let is_later = |(_, change): &(Vec<u8>, FoundChange)| change.point.revision > deletion.last_revision;
     if wanted.keys.is_empty()
@@ -374,11 +377,11 @@ pub fn plan(
         (false, true) => "before".to_owned(),
         (false, false) => "at".to_owned(),
     };
-    let heading = format!("{since} {} ({age}), in {revisions}", zoned_time(last_ms));
+    let heading = format!("{since} {} ({age})", zoned_time(last_ms));
 
     match routine {
         Some(RoutineFinding::Mixed(choices)) if options.is_unattended && !options.period.starts_at_revision() => {
-            return Err(UndeleteRefusal::Mixed { when: heading, choices }.into());
+            return Err(UndeleteRefusal::Mixed { when: format!("{heading}, in {revisions}"), choices }.into());
         }
         Some(RoutineFinding::Mixed(choices)) => {
             let choices = choices.join(". ");
@@ -397,6 +400,7 @@ pub fn plan(
         others: found.others,
         others_from_ms: found.others_from_ms,
         notes,
+        lease_advice,
         values,
         wanted,
     })

@@ -78,7 +78,8 @@ pub fn plan(
         // Most of the existing keys were never deleted.
         wanted.existing.clear();
         notes.push(note.to_owned());
-        notes.extend(leased_note(request, &wanted, &snapshot.name));
+        let lease_advice = leased_note(request, &wanted, &snapshot.name);
+        notes.extend(lease_advice.clone());
 
         let values = Box::new(file);
         let limits = String::new();
@@ -93,6 +94,7 @@ pub fn plan(
             values,
             wanted,
             notes,
+            lease_advice,
         });
     }
 

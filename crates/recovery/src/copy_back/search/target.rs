@@ -85,6 +85,7 @@ pub struct RevertTarget {
     pub state: EarlierState,
     /// If set, only the changes up to this point are reverted.
     pub until: Option<(ArchivePoint, SelectedKeys)>,
+    /// Completes the words "revert the keys to". It only names a revision if the operator has given no time.
     pub description: String,
     /// The timeline that the cluster is on.
     pub head: Timeline,
@@ -286,9 +287,8 @@ async fn before_last_change(
 
     let ArchivePoint { timeline, revision } = last;
     let description = format!(
-        "revision {}, just before the last change, which was made {} {} ({})",
-        revision - 1,
-        if time.is_late { "before" } else { "at" },
+        "before the change {} {} ({})",
+        if time.is_late { "that was recorded late, at" } else { "at" },
         zoned_second(time.ms),
         format_ago(time.ms / 1000, clock::unix_seconds(clock::now()))
     );
@@ -382,7 +382,7 @@ async fn at_moment(
     }
 
     let description = match moment.position {
-        ArchivePosition::Time(ms) => format!("revision {}, which was current at {}", point.revision, zoned_second(ms)),
+        ArchivePosition::Time(ms) => zoned_second(ms),
         _ => format!("revision {}", point.revision),
     };
     Ok(FoundPoint { point, description, notes: Vec::new() })
@@ -399,7 +399,11 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
 
     let with_end = |until: &str| args.flags_between(&exact_moment(&point), Some(until));
     let end = match args.until {
-        Some(until) => Some(Box::pin(at_moment(request, &mut archive, until, &with_end)).await?.point),
+        Some(until) => {
+            let end = Box::pin(at_moment(request, &mut archive, until, &with_end)).await?;
+            description = format!("{description}, undoing only the changes up to {}", end.description);
+            Some(end.point)
+        }
         None if args.to.is_some() => None,
         None => {
             // One replay then serves both revisions.
@@ -441,9 +445,7 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
     if let Some(end) = end {
         let later = open_state(&end).await?;
         until = Some((end.clone(), later.list(&selection, changed.as_ref(), ValueDetail::Length)?));
-        if args.to.is_some() {
-            description = format!("{description}, for the keys that were changed up to revision {}", end.revision);
-        } else {
+        if args.to.is_none() {
             state = later.rewind(point.revision);
         }
     }

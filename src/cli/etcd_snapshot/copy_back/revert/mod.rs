@@ -26,6 +26,7 @@ pub(in crate::cli) use self::args::RevertArgs;
 use super::history::HistoryError;
 use super::key_list::{KeyItems, PlanText};
 use super::transfer;
+use crate::cli::etcd_snapshot::sentences::{format_sentence, format_warning};
 use crate::cli::key_argument::shortened_key;
 use crate::cli::output::{self, OutputFormat, plural};
 use crate::cli::request::block_on;
@@ -89,19 +90,17 @@ impl Revert {
         Ok(Self { target, plan, values, summary, untouched, undo: None, undo_conflicts: BTreeSet::new(), flags })
     }
 
-    /// Describes the result if no key is written.
-    fn empty_result(&self, request: &RepairRequest<'_>) -> String {
-        let RepairPlan { leased, conflicts: changed, .. } = &self.plan;
-        let skipped = plural(leased.len() + changed.len(), "key");
-        match leased.first() {
-            None if changed.is_empty() => "There is nothing to revert.".to_owned(),
-            None => format!("Nothing was written, and {skipped} could not be reverted."),
-            Some(key) => format!(
-                "Nothing was written, and {skipped} could not be reverted. To see an earlier value and put it back \
-                 yourself, run: {}",
-                request.get_command(&self.target.point.to_string(), key)
-            ),
+    /// Returns the advice for a plan that writes no key.
+    fn empty_plan_advice(&self, request: &RepairRequest<'_>, args: &RevertArgs) -> String {
+        let mut text = String::new();
+        if args.to.is_none() {
+            text += "Only the last change was examined. To go further back, add --to.\n";
         }
+        if let Some(key) = self.plan.leased.first() {
+            let get = request.get_command(&self.target.point.to_string(), key);
+            text += &format_sentence(&format!("To see an earlier value and put it back yourself, run: {get}"));
+        }
+        text
     }
 
     fn recreated(&self) -> impl Iterator<Item = &Vec<u8>> + Clone {
@@ -109,26 +108,43 @@ impl Revert {
     }
 
     fn to_text(&self) -> String {
-        let RepairPlan { differing, surplus, kept_created, leased, .. } = &self.plan;
+        let RepairPlan { differing, surplus, kept_created, leased, conflicts, .. } = &self.plan;
+        let count = self.plan.changed_keys().count();
+        let moment = format!("to {}", self.target.description);
         let mut text = PlanText::new(self.summary.dry_run);
 
-        text.row("return to", &self.target.description);
-        text.keys("overwrite", ["with its earlier value", "with their earlier values"], differing.keys());
-        text.keys("copy back", ["that has been deleted since", "that have been deleted since"], self.recreated());
-        text.keys("delete", ["that has been created since", "that have been created since"], surplus.keys());
+        if count == 0 {
+            let verb = if leased.is_empty() && conflicts.is_empty() { "needs to" } else { "can" };
+            text.sentence(&format!("No key {verb} be reverted {moment}"));
+        } else if count == differing.len() {
+            text.section("Revert", [&moment, &moment], differing.keys());
+        } else {
+            text.sentence(&format!("Revert {} {moment}", plural(count, "key")));
+            text.section("Overwrite", ["with its earlier value", "with their earlier values"], differing.keys());
+            text.section("Bring back", ["that was deleted since", "that were deleted since"], self.recreated());
+            text.section("Delete", ["that was created since", "that were created since"], surplus.keys());
+        }
+
         let created = [
-            "that has been created since; --delete-created deletes it",
-            "that have been created since; --delete-created deletes them",
+            "that was created since, unless you add --delete-created",
+            "that were created since, unless you add --delete-created",
         ];
-        text.keys("keep", created, kept_created.iter());
-        text.keys("skip", ["that has or had a lease", "that have or had a lease"], leased.iter());
-        text.keys(
-            "skip",
-            ["that has changed again since", "that have changed again since"],
-            self.plan.conflicts.iter(),
-        );
+        text.section("Keep", created, kept_created.iter());
+        text.section("Skip", ["that has or had a lease", "that have or had a lease"], leased.iter());
+        text.section("Skip", ["that has changed again since", "that have changed again since"], conflicts.iter());
         text.values(&self.values);
-        text.notes(&self.target.notes);
+
+        if output::is_verbose() {
+            let point = &self.target.point;
+            text.sentence(&format!(
+                "The values come from revision {} of the timeline {}",
+                point.revision, point.timeline
+            ));
+        }
+
+        for note in &self.target.notes {
+            text.warning(note);
+        }
         text.text
     }
 
@@ -211,7 +227,7 @@ impl Revert {
                 request.command_for("revert", &format!("{flags} --dry-run"), prefix)
             ),
         };
-        output::print_stderr(&format!("quorate: warning: {note}\n"));
+        output::print_stderr(&format_warning(&note));
         self.target.notes.push(note);
         self.undo_conflicts = conflicts.unwrap_or_default();
     }
@@ -292,15 +308,12 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &RevertArgs) -> Result<AppE
         revert.plan.count_dry_run(&mut revert.summary);
         revert.summary.complete &= count > 0 || !revert.plan.leased.contains(&request.scope.prefix);
         if !output::print_structured(&revert.to_json(), flags.output)? {
-            let result = match count {
-                0 if args.to.is_none() => format!(
-                    "Only the last change was examined; to go further back, add --to. {}",
-                    revert.empty_result(&request)
-                ),
-                0 => revert.empty_result(&request),
-                _ => format!("Dry run: nothing was written. To carry out this plan, run: {planned}"),
+            let advice = if count == 0 {
+                revert.empty_plan_advice(&request, args)
+            } else {
+                format_sentence(&format!("Dry run: nothing was changed. To carry out this plan, run: {planned}"))
             };
-            output::print_stdout(&(revert.to_text() + &output::format_advice(&result, 0)))?;
+            output::print_stdout(&(revert.to_text() + &advice))?;
         }
         return revert.check_conflicts(&request, args);
     }

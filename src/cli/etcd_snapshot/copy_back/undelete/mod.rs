@@ -14,7 +14,7 @@ use quorate_recovery::copy_back::search::deletion::{self, UndeleteOptions};
 use quorate_recovery::copy_back::search::snapshots;
 
 pub(in crate::cli) use self::args::UndeleteArgs;
-use self::plan::{others_reminder, to_json, to_text};
+use self::plan::{describe_result, to_json, to_text};
 use super::transfer;
 use crate::cli::output::{self, plural};
 use crate::cli::request::block_on;
@@ -55,24 +55,19 @@ pub(in crate::cli) fn run(global: &RawOptions, args: &UndeleteArgs) -> Result<Ap
     if flags.dry_run || plan.wanted.keys.is_empty() {
         plan.wanted.count_dry_run(&mut summary);
         if !output::print_structured(&to_json(&plan, &summary, &values), flags.output)? {
-            let result = if flags.dry_run { "Dry run: nothing was written." } else { "There is nothing to copy back." };
-            output::print_stdout(&to_text(&plan, &summary, &values))?;
-            output::print_stdout(&format!("{result}{}\n", others_reminder(&plan)))?;
+            let result = if plan.wanted.keys.is_empty() { "" } else { "Dry run: nothing was changed.\n" };
+            output::print_stdout(&(to_text(&plan, &summary, &values) + result))?;
         }
         return Ok(AppExitCode::Done);
     }
 
-    let question = format!("Copy {} back?", plural(plan.wanted.keys.len(), "key"));
+    let question = format!("Bring back {}?", plural(plan.wanted.keys.len(), "key"));
     flags.review(&to_text(&plan, &summary, &values), &question, &writer, &plan.wanted)?;
 
     let again = request.command(&plan.limits);
     let written = transfer::write_keys(&*plan.values, &plan.wanted, &mut writer, &mut summary, again);
     if !output::print_structured(&to_json(&plan, &summary, &values), flags.output)? && written.is_ok() {
-        let raced = summary.changed.len();
-        let raced = if raced == 0 { String::new() } else { format!(" Clients had already created {raced} again.") };
-        let copied = plural(summary.copied, "key");
-        let others = others_reminder(&plan);
-        output::print_stdout(&format!("Copied {copied}.{raced} No other key was changed.{others}\n"))?;
+        output::print_stdout(&describe_result(&plan, &summary))?;
     }
 
     written.map(|()| AppExitCode::Done)

@@ -2,12 +2,16 @@
 
 use quorate_api::copy_back::CopyBackSummary;
 use quorate_api::keys::PlannedKey;
+use quorate_base::text::{capitalize, plural};
+use quorate_plan::archive::deletions::Deletion;
 use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
 use quorate_recovery::copy_back::search::deletion::{FoundDeletion, UndeletePlan};
 use serde::Serialize;
 
 use crate::cli::etcd_snapshot::copy_back::key_list::{KeyItems, PlanText};
+use crate::cli::etcd_snapshot::sentences::format_sentence;
+use crate::cli::output;
 
 /// A deletion in the JSON output.
 #[derive(Serialize)]
@@ -42,14 +46,46 @@ pub(super) fn to_text(plan: &UndeletePlan, summary: &CopyBackSummary, values: &[
     let mut text = PlanText::new(summary.dry_run);
     let when = format!("deleted {}", plan.heading);
     if plan.wanted.keys.is_empty() {
-        text.row("copy back", &format!("0 keys {when}"));
+        text.sentence(&format!("There is nothing to bring back from the keys {when}"));
     }
-    text.keys("copy back", [&when, &when], plan.wanted.keys.keys());
-    text.keys("skip", ["that exists again", "that exist again"], plan.wanted.existing.iter());
-    text.keys("skip", ["that had a lease, and would never expire"; 2], plan.wanted.leased.iter());
+    text.section("Bring back", [&when, &when], plan.wanted.keys.keys());
+    text.section("Skip", ["that exists again", "that exist again"], plan.wanted.existing.iter());
+    text.section("Skip", ["that had a lease, and would never expire"; 2], plan.wanted.leased.iter());
+    if let Some(advice) = &plan.lease_advice {
+        text.sentence(&capitalize(advice));
+    }
     text.values(values);
-    text.notes(&plan.notes);
+
+    if output::is_verbose() {
+        text.sentence(&match &plan.deletion {
+            Some(FoundDeletion { timeline, deletion: Deletion { first_revision, last_revision, .. }, .. }) => {
+                format!("The deletion spans revisions {first_revision} to {last_revision} of the timeline {timeline}")
+            }
+            None => format!("The values come from {}", plan.source),
+        });
+    }
+
+    for note in plan.notes.iter().filter(|note| plan.lease_advice.as_ref() != Some(*note)) {
+        text.warning(note);
+    }
     text.text
+}
+
+/// Describes the keys that were written. It repeats that other deletions remain, because a script may only keep the
+/// result.
+pub(super) fn describe_result(plan: &UndeletePlan, summary: &CopyBackSummary) -> String {
+    let mut text = format!("Brought back {}. No other key was changed.\n", plural(summary.copied, "key"));
+    if !summary.changed.is_empty() {
+        let keys = plural(summary.changed.len(), "key");
+        text += &format_sentence(&format!("Skipped {keys} that clients created again in the meantime"));
+    }
+
+    text + &match plan.others.len() {
+        0 if plan.others_from_ms.is_some() => "Any earlier deletions are not included.\n".to_owned(),
+        0 => String::new(),
+        1 => "1 other deletion is not included.\n".to_owned(),
+        count => format!("{count} other deletions are not included.\n"),
+    }
 }
 
 pub(super) fn to_json<'a>(
@@ -90,15 +126,5 @@ pub(super) fn to_json<'a>(
         skipped_leased: KeyItems(plan.wanted.leased.iter()),
         notes: &plan.notes,
         values,
-    }
-}
-
-/// Returns a sentence, with a leading space, for a result that must not be mistaken for all deleted keys.
-pub(super) fn others_reminder(plan: &UndeletePlan) -> String {
-    match plan.others.len() {
-        0 if plan.others_from_ms.is_some() => " Any earlier deletions are not included.".to_owned(),
-        0 => String::new(),
-        1 => " 1 other deletion is not included.".to_owned(),
-        count => format!(" {count} other deletions are not included."),
     }
 }
