@@ -15,9 +15,10 @@ use serde::Serialize;
 
 use crate::cli::command_config::{CommandAccess, load_config};
 use crate::cli::confirm::confirm;
+use crate::cli::etcd_snapshot::sentences::{format_sentence, format_warning};
 use crate::cli::external_access::EtcdctlFlags;
 use crate::cli::interrupt;
-use crate::cli::output::{self, DEFAULT_WIDTH, OutputFormat, labelled_row, wrap_text};
+use crate::cli::output::{self, OutputFormat, Verbosity};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::block_on;
 
@@ -60,6 +61,8 @@ pub(super) struct AdoptArgs {
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
     #[command(flatten)]
+    verbosity: Verbosity,
+    #[command(flatten)]
     etcd: EtcdctlFlags,
 }
 
@@ -76,6 +79,7 @@ struct AdoptOutput<'a, P> {
 }
 
 pub(super) fn run(given: &RawOptions, args: &AdoptArgs) -> Result<AppExitCode, AppError> {
+    args.verbosity.apply();
     let config = load_config(given, CommandAccess::Write)?;
     let access = args.etcd.credentials(&config)?;
     if args.undo {
@@ -93,12 +97,13 @@ async fn prepare(args: &AdoptArgs, request: &AdoptRequest) -> Result<(), AppErro
     let plan = &planned.plan;
     launcher::check_ports_beside(&planned.config, plan.pid)?;
 
+    let shown = format_plan(plan, output::is_verbose());
     let mut snapshot = None;
     if args.dry_run && planned.obstacle.is_some() {
         let caveat = "This is a dry run, so no files were written. Repeat it without --dry-run before you change etcd.";
-        output::print_stderr(&format!("{}\n{caveat}\n", format_plan(plan)));
+        output::print_stderr(&(shown.clone() + &format_sentence(caveat)));
     } else if !args.dry_run {
-        output::print_stderr(&format!("{}\n", format_plan(plan)));
+        output::print_stderr(&shown);
         confirm("Continue? etcd keeps running.", args.yes)?;
 
         let job = JobControl::default();
@@ -119,11 +124,11 @@ async fn prepare(args: &AdoptArgs, request: &AdoptRequest) -> Result<(), AppErro
         (Some(_), units) => format!("first change {} as the warning says, and then run", escape_control(&names(units))),
     };
     let text = match &snapshot {
-        None => format!("{}\nThis is a dry run, so nothing was changed.\n", format_plan(plan)),
+        None => format!("{shown}Dry run: nothing was changed.\n"),
         Some(path) => format!(
-            "saved {}\n{} is prepared, and etcd is still running. To finish, {finish}:\n",
-            path.display(),
-            escape_control(&plan.member)
+            "{} is prepared, and etcd is still running.\nThe snapshot is in {}\nTo finish, {finish}:\n",
+            escape_control(&plan.member),
+            path.display()
         ),
     };
     let next = stop.into_iter().chain(["systemctl enable --now quorate-server".to_owned()]).collect();
@@ -139,9 +144,9 @@ async fn give_back(
     let plan = &planned.plan;
     let start = planned.plan.service.enable_command();
     let text = if args.dry_run {
-        format!("{}\nThis is a dry run, so nothing was changed.\n", format_undo(plan))
+        format!("{}Dry run: nothing was changed.\n", format_undo(plan))
     } else {
-        output::print_stderr(&format!("{}\n", format_undo(plan)));
+        output::print_stderr(&format_undo(plan));
         // The member is already down, and `quorate adopt` reverses this, so any other prompt would only prolong that.
         if plan.exceeded_quota.is_some() {
             confirm("Have you raised etcd's quota?", args.yes)?;
@@ -167,60 +172,107 @@ fn names(names: &[String]) -> String {
     listed(&names.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-fn format_plan(plan: &AdoptionPlan) -> String {
-    let row = |label, value: String| labelled_row(label, &escape_control(&value));
+fn format_plan(plan: &AdoptionPlan, is_verbose: bool) -> String {
+    let sentence = |text: &str| format_sentence(&escape_control(text));
+    let pid = if is_verbose { format!(" (pid {})", plan.pid) } else { String::new() };
+    let member = format!("{}{pid}", plan.member);
+    let data_dir = plan.data_dir.display();
 
-    let member = format!("member {} (pid {})", escape_control(&plan.member), plan.pid);
+    let stored = "and stored in etcd and in backups, encrypted with the token";
     let cas = match plan.cas {
-        CaOrigin::Cluster => "read from etcd with the token",
+        CaOrigin::Cluster => sentence("The CAs are read from etcd with the token"),
+        CaOrigin::Created => sentence(&format!("New CAs are created, {stored}")),
         CaOrigin::Imported => {
-            "imported, and stored in etcd and in backups, encrypted with the token. Anyone who has the token can issue certificates"
+            sentence(&format!("etcd's CAs are imported, {stored}"))
+                + &format_warning("anyone who has the token can issue certificates")
         }
-        CaOrigin::Created => "created, and stored in etcd and in backups, encrypted with the token",
     };
-    let warnings = format_warnings(plan.warnings.iter().map(|warning| &warning.message));
+    let warnings: String = plan.warnings.iter().map(|warning| format_warning(&warning.message)).collect();
 
     if plan.state == AdoptionState::AwaitingPeers {
-        let certificate = format!("quorate keeps a peer certificate for this etcd in {}", plan.data_dir.display());
-        return format!(
-            "Prepare {member} for peers that use TLS:\n{}{}{warnings}",
-            row("CAs", cas.into()),
-            row("files", certificate)
-        );
+        let action = sentence(&format!("Prepare the member {member} for peers that use TLS"));
+        let files = sentence(&format!("quorate keeps a peer certificate for this etcd in {data_dir}"));
+        return action + &files + &cas + &warnings;
     }
 
-    let mut text = format!("Take over {member} when quorate next starts:\n");
-    text += &row("data", format!("moves from {} to {}", plan.data_dir.display(), plan.new_data_dir.display()));
-    text += &row("etcd", format!("{} now, and {} afterwards", plan.etcd_version, plan.new_etcd_version));
-    for (label, members) in [("adopted", &plan.adopted), ("remaining", &plan.unmanaged)] {
-        if !members.is_empty() {
-            text += &row(label, names(members));
-        }
+    let mut text = sentence(&format!("Take over the member {member} when quorate next starts"));
+    text += &sentence(&format!("Its data moves from {data_dir} to {}", plan.new_data_dir.display()));
+    if plan.etcd_version != plan.new_etcd_version {
+        text += &sentence(&format!("etcd changes from version {} to {}", plan.etcd_version, plan.new_etcd_version));
     }
-    text += &row("CAs", cas.into());
-    text += &row("snapshot", format!("saved in {} first", plan.snapshot_dir.display()));
+    if !plan.unmanaged.is_empty() {
+        text += &sentence(&format!("Afterwards, you still have to adopt {}", names(&plan.unmanaged)));
+    }
+
+    if is_verbose {
+        if plan.etcd_version == plan.new_etcd_version {
+            text += &sentence(&format!("etcd stays at version {}", plan.etcd_version));
+        }
+        if !plan.adopted.is_empty() {
+            text += &sentence(&format!("quorate already runs {}", names(&plan.adopted)));
+        }
+        text += &sentence(&format!("A snapshot is saved in {} first", plan.snapshot_dir.display()));
+    }
 
     if !plan.config_lines.is_empty() {
-        text += &row("options", format!("written to {}:", plan.config_file.display()));
+        text += &sentence(&format!("These options are written to {}:", plan.config_file.display()));
         for line in &plan.config_lines {
-            let _ = writeln!(text, "{:14}{}", "", escape_control(line));
+            let _ = writeln!(text, "  {}", escape_control(line));
         }
     }
 
-    text + &warnings
+    text + &cas + &warnings
 }
 
 fn format_undo(plan: &UndoPlan) -> String {
-    let member = escape_control(&plan.member);
+    let member = &plan.member;
     let dir = plan.data_dir.display();
     let action = if plan.moves_data {
-        format!("Give member {member} back, and move its data to {dir}.\n")
+        format!("Give the member {member} back, and move its data to {dir}")
     } else {
-        format!("Leave member {member} with its previous service, which has its data in {dir}.\n")
+        format!("Leave the member {member} with its previous service, which has its data in {dir}")
     };
-    action + &format_warnings(plan.warnings.iter())
+
+    let warnings: String = plan.warnings.iter().map(|warning| format_warning(warning)).collect();
+    format_sentence(&escape_control(&action)) + &warnings
 }
 
-fn format_warnings<'a>(warnings: impl Iterator<Item = &'a String>) -> String {
-    warnings.map(|warning| wrap_text(&format!("warning: {warning}"), 2, DEFAULT_WIDTH) + "\n").collect()
+#[cfg(test)]
+mod tests {
+    use quorate_base::version::EtcdVersion;
+    use quorate_plan::adoption::record::EtcdService;
+
+    use super::*;
+
+    #[test]
+    fn plan_keeps_its_warnings_and_leaves_details_to_verbose() {
+        let plan = AdoptionPlan {
+            state: AdoptionState::Prepared,
+            member: "old2".into(),
+            pid: 4711,
+            service: EtcdService::Unknown,
+            dependent_units: Vec::new(),
+            adopted: vec!["old1".into()],
+            unmanaged: vec!["old3".into()],
+            etcd_version: EtcdVersion::new(3, 6, 1),
+            new_etcd_version: EtcdVersion::new(3, 6, 1),
+            data_dir: "/old".into(),
+            new_data_dir: "/new".into(),
+            cas: CaOrigin::Imported,
+            snapshot_dir: "/snapshots".into(),
+            config_file: "/adopted.yaml".into(),
+            config_lines: vec!["node-name: old2".into()],
+            warnings: Vec::new(),
+        };
+        let short = format_plan(&plan, false);
+        let verbose = format_plan(&plan, true);
+
+        assert!(short.starts_with("Take over the member old2 "), "{short}");
+        for fact in ["/new", "old3", "  node-name: old2\n", "\nWarning: anyone who has the token"] {
+            assert!(short.contains(fact), "{fact}: {short}");
+        }
+        for detail in ["4711", "old1", "3.6.1", "/snapshots"] {
+            assert!(verbose.contains(detail) && !short.contains(detail), "{detail}: {short}");
+        }
+    }
 }
