@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
+use quorate_api::health_summary::HealthSummary;
 use quorate_api::maintenance::{TargetSource, UpgradeCheckRequest, UpgradeCheckResult};
 use quorate_api::status::ServerStatus;
 use quorate_base::clock;
@@ -137,10 +138,9 @@ fn collect_facts(status: ServerStatus, answers: Vec<UpgradeCheckResult>, save: S
         Some(age.as_secs())
     };
 
-    UpgradeFacts {
-        servers: answers.into_iter().map(server).collect(),
-        snapshot_age: status.snapshots.last_good.as_ref().and_then(|last| age(&last.created)),
-        problems: status.problems,
-        save,
-    }
+    // A snapshot on any server or in the bucket counts, as it does in `quorate status`.
+    let HealthSummary { snapshot, upload, .. } = HealthSummary::of(&status);
+    let snapshot_age = snapshot.iter().chain(&upload).filter_map(|last| age(&last.created)).min();
+
+    UpgradeFacts { servers: answers.into_iter().map(server).collect(), snapshot_age, problems: status.problems, save }
 }

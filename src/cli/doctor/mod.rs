@@ -81,7 +81,7 @@ pub(super) fn run(given: &RawOptions, args: &DoctorArgs) -> Result<AppExitCode, 
     let bad = found.iter().filter(|finding| finding.result == CheckResult::Bad).count();
     let json = serde_json::json!({ "healthy": bad == 0, "items": found });
     if args.report.as_deref() != Some(Path::new("-")) && !output::print_structured(&json, args.output)? {
-        output::print_stdout(&render_table(&found, bad))?;
+        output::print_stdout(&render_table(&without_contradicted(&found), bad))?;
     }
 
     if let Some(path) = &args.report {
@@ -117,6 +117,12 @@ fn configuration_findings(of_server: LoadedConfig, for_command: Option<&ConfigEr
     found
 }
 
+/// Leaves out the passed rows of each check that has also failed, so that no check is both `ok` and `BAD`.
+fn without_contradicted(found: &[CheckRow]) -> Vec<CheckRow> {
+    let has_failed = |check: &str| found.iter().any(|row| row.check == check && row.result == CheckResult::Bad);
+    found.iter().filter(|row| row.result != CheckResult::Ok || !has_failed(row.check)).cloned().collect()
+}
+
 /// Formats the findings as a table with a summary line. `bad` is the number of failed checks.
 pub(super) fn render_table(found: &[CheckRow], bad: usize) -> String {
     let mut text = String::new();
@@ -146,4 +152,20 @@ fn s3_failure_finding(failure: &AppError, config: &Config) -> CheckRow {
     let mut finding = doctor::failure_row("s3", failure);
     finding.next = finding.next.or_else(|| Some(config.invocation.command("etcd-snapshot s3-check")));
     finding
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_check_is_not_also_shown_as_passed() {
+        let found = [
+            CheckRow::ok("clock", "synchronized"),
+            CheckRow::ok("encryption", "for the token"),
+            CheckRow::bad("encryption", "the token has no copy", None),
+        ];
+        let shown: Vec<_> = without_contradicted(&found).iter().map(|row| (row.check, row.result)).collect();
+        assert_eq!(shown, [("clock", CheckResult::Ok), ("encryption", CheckResult::Bad)]);
+    }
 }

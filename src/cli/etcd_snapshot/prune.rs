@@ -127,15 +127,47 @@ fn print_decisions(items: &[PrunedSnapshot], dry_run: bool) -> Result<(), AppErr
             _ => {}
         }
     }
-    let of = |action: PruneAction| items.iter().filter(|item| item.outcome() == action).count();
-    let deleted = of(PruneAction::Drop);
-    let failed = of(PruneAction::Failed);
-    let kept = items.len() - deleted - failed;
-    let failed = if failed == 0 { String::new() } else { format!(", {failed} could not be deleted") };
-    let line = if dry_run {
-        format!("would keep {kept}, would delete {deleted}\n")
-    } else {
-        format!("kept {kept}, deleted {deleted}{failed}\n")
+
+    let outcomes: Vec<_> = items.iter().map(|item| (item.location.as_str(), item.outcome().known())).collect();
+    Ok(output::print_result(&format_totals(&outcomes, dry_run))?)
+}
+
+/// Counts the outcomes, given with their locations. The two stores are counted separately, because a snapshot usually
+/// has a copy in each.
+fn format_totals(outcomes: &[(&str, Option<PruneAction>)], dry_run: bool) -> String {
+    let count = |outcomes: &[&(&str, Option<PruneAction>)]| {
+        let of = |action: PruneAction| outcomes.iter().filter(|(_, outcome)| *outcome == Some(action)).count();
+        let deleted = of(PruneAction::Drop);
+        let failed = of(PruneAction::Failed);
+        let kept = outcomes.len() - deleted - failed;
+
+        match failed {
+            _ if dry_run => format!("would keep {kept}, would delete {deleted}\n"),
+            0 => format!("kept {kept}, deleted {deleted}\n"),
+            _ => format!("kept {kept}, deleted {deleted}, {failed} could not be deleted\n"),
+        }
     };
-    Ok(output::print_result(&line)?)
+
+    let (in_s3, local): (Vec<_>, Vec<_>) = outcomes.iter().partition(|(location, _)| location.starts_with("s3://"));
+    match (local.is_empty(), in_s3.is_empty()) {
+        (_, true) => count(&local),
+        (true, false) => count(&in_s3),
+        (false, false) => format!("on this server: {}in S3: {}", count(&local), count(&in_s3)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn local_and_s3_copies_are_counted_separately() {
+        let outcomes = [
+            ("file:///a", Some(PruneAction::Keep)),
+            ("file:///b", Some(PruneAction::Drop)),
+            ("s3://bucket/a", Some(PruneAction::Keep)),
+        ];
+        assert_eq!(format_totals(&outcomes, false), "on this server: kept 1, deleted 1\nin S3: kept 1, deleted 0\n");
+        assert_eq!(format_totals(&outcomes[..2], true), "would keep 1, would delete 1\n");
+    }
 }

@@ -68,11 +68,7 @@ fn render_tables(list: &MemberList, datastore: Datastore, columns: usize) -> Str
     let mut states = COLUMNS;
     // Never truncate the member ID here, because other commands take it as an argument.
     states[1] = TableColumn::left(COLUMNS[1].name);
-    let places = [
-        TableColumn::truncatable("NAME"),
-        TableColumn::truncatable("PEER URL"),
-        TableColumn::truncatable("CLIENT URL"),
-    ];
+    let places = [COLUMNS[0], TableColumn::truncatable("PEER URL"), TableColumn::truncatable("CLIENT URL")];
     let tables = [
         (&states[..], list.items.iter().map(|item| state_row(item, datastore)).collect::<Vec<_>>()),
         (&places[..], list.items.iter().map(address_row).collect()),
@@ -122,8 +118,9 @@ fn state_row(item: &MemberItem, datastore: Datastore) -> Vec<String> {
 fn address_row(item: &MemberItem) -> Vec<String> {
     let urls =
         |urls: &[String]| if urls.is_empty() { UNKNOWN_CELL.to_owned() } else { escape_control(&urls.join(",")) };
-    let name = if item.name.is_empty() { format!("(not started) {}", item.id) } else { item.name.clone() };
-    vec![escape_control(&name), urls(&item.peer_urls), urls(&item.client_urls)]
+    // A member has no name until its etcd has started.
+    let note = if item.name.is_empty() { " (not started)" } else { "" };
+    vec![display_name(item) + note, urls(&item.peer_urls), urls(&item.client_urls)]
 }
 
 fn display_name(item: &MemberItem) -> String {
@@ -177,6 +174,7 @@ mod tests {
         let text = render_tables(&MemberList { items, size, stopped: Vec::new() }, Datastore::Etcd, DEFAULT_WIDTH);
         assert!(text.lines().all(|line| output::width(line) <= DEFAULT_WIDTH), "{text}");
         assert!(text.contains("8e9e05c52164694d") && text.contains("unreachable"), "{text}");
+        assert!(!text.contains("0123abcd"), "both tables use the node name: {text}");
         let first_row: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(first_row[1..3], ["8e9e05c52164694d", "leader"], "the same order as in the status");
         let lost = QuorumSummary { reachable: 1, has_quorum: false, ..size };

@@ -41,7 +41,7 @@ pub enum RestoreRefusal {
     NeedsOtherEtcd { written: String, binary: EtcdVersion },
     #[error("the revision {revision} cannot be bumped by {by}")]
     RevisionOverflow { revision: i64, by: u64 },
-    #[error("the snapshot has no keys, so etcd would be empty after the restore")]
+    #[error("there were no keys at that time, so etcd would be empty after the restore")]
     Empty,
     /// The server has not been started since the last reset or restore.
     #[error("a reset or restore has already run, and the server has not started since then ({flag} exists)")]
@@ -59,7 +59,9 @@ diagnostic! { RestoreRefusal {
          --etcd-version, or another etcd with --etcd-binary"
     ),
     Self::RevisionOverflow { .. } => RevisionOverflow("use a smaller --cluster-reset-bump-revision"),
-    Self::Empty => SnapshotEmpty("restore a different snapshot (quorate etcd-snapshot ls), or add --allow-empty if this is intended"),
+    Self::Empty => SnapshotEmpty(
+        "choose another time or snapshot (quorate backups), or add --allow-empty if this is intended"
+    ),
     Self::ResetFlag { set_in: Some(place), .. } => ResetFlag(
         "remove `cluster-reset` ({place}), then start the server; a reset is a one-time action, not a permanent \
          setting"
