@@ -23,6 +23,14 @@ struct NoTerminal;
 
 diagnostic!(NoTerminal => Usage("run this command again with --yes"));
 
+// Lets a script pass `--yes` to every rolling operation. A doc comment here would replace the command's help.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct IgnoredYes {
+    /// Has no effect, because this command does not ask for confirmation
+    #[arg(id = "yes", long = "yes", short = 'y', hide_short_help = true)]
+    _is_given: bool,
+}
+
 /// Like [`confirm`], but proceeds if there is no terminal. Only use it for commands whose scripts already rely on that.
 pub(super) fn confirm_or_proceed(question: &str, is_confirmed: bool) -> Result<(), AppError> {
     confirm(question, !will_prompt(is_confirmed))
@@ -71,6 +79,19 @@ fn is_yes(answer: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rolling_operations_accept_yes() {
+        for command in ["rolling-restart", "defrag", "space", "certificate rotate", "certificate rotate-ca"] {
+            for flag in ["-y", "--yes"] {
+                let words = ["quorate"].into_iter().chain(command.split(' ')).chain([flag]);
+                assert!(
+                    <crate::cli::Cli as clap::CommandFactory>::command().try_get_matches_from(words).is_ok(),
+                    "{command} {flag}"
+                );
+            }
+        }
+    }
 
     #[test]
     fn only_yes_is_yes() {

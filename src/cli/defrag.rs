@@ -9,6 +9,7 @@ use quorate_base::text::format_bytes;
 use quorate_config::RawOptions;
 
 use crate::cli::command_config::{CommandAccess, load_config, or_config_error};
+use crate::cli::confirm::IgnoredYes;
 use crate::cli::options::ClientOptions;
 use crate::cli::output::OutputFormat;
 use crate::cli::request::{call_server, target};
@@ -43,6 +44,8 @@ pub(super) struct DefragArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+    #[command(flatten)]
+    yes: IgnoredYes,
 }
 
 pub(super) fn run(given: &RawOptions, args: &DefragArgs) -> Result<AppExitCode, AppError> {

@@ -15,6 +15,7 @@ use quorate_plan::rolling::StepState;
 use quorate_plan::timeout;
 
 use crate::cli::command_config::{CommandAccess, load_config};
+use crate::cli::confirm::IgnoredYes;
 use crate::cli::options::ClientOptions;
 use crate::cli::output::{OutputFormat, TableColumn, plural, table};
 use crate::cli::request::{block_on, call_server, target};
@@ -230,6 +231,8 @@ pub(super) struct RestartArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+    #[command(flatten)]
+    yes: IgnoredYes,
 }
 
 /// Runs `quorate rolling-restart`.

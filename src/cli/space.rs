@@ -24,6 +24,7 @@ use quorate_recovery::retired;
 use quorate_services::space::report::{self, MeasuredDatabase, SpaceLimits};
 
 use crate::cli::command_config::{CommandAccess, load_config, or_config_error};
+use crate::cli::confirm::IgnoredYes;
 use crate::cli::defrag::format_summary;
 use crate::cli::external_access::EtcdctlFlags;
 use crate::cli::output::{DEFAULT_WIDTH, OutputFormat, truncate, wrap_text};
@@ -64,6 +65,8 @@ pub(super) struct SpaceArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+    #[command(flatten)]
+    yes: IgnoredYes,
 }
 
 /// The database is still at its quota after compaction and defragmentation, because the current keys fill it.

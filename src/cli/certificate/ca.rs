@@ -16,6 +16,7 @@ use quorate_pki::{CaBundle, PkiError, SERVER_CA, rotation};
 use quorate_services::rolling::RollingError;
 
 use crate::cli::command_config::{CommandAccess, load_config};
+use crate::cli::confirm::IgnoredYes;
 use crate::cli::output::OutputFormat;
 use crate::cli::request::{block_on, call_server, local_target};
 use crate::cli::{output, rolling};
@@ -118,6 +119,8 @@ pub(super) struct RotateCaArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+    #[command(flatten)]
+    yes: IgnoredYes,
 }
 
 pub(super) fn rotate(given: &RawOptions, args: &RotateCaArgs) -> Result<AppExitCode, AppError> {

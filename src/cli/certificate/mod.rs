@@ -11,6 +11,7 @@ use quorate_base::error::{AppError, AppExitCode};
 use quorate_config::RawOptions;
 
 use crate::cli::command_config::{CommandAccess, load_config};
+use crate::cli::confirm::IgnoredYes;
 use crate::cli::options::ClientOptions;
 use crate::cli::output::OutputFormat;
 use crate::cli::request::target;
@@ -63,6 +64,8 @@ struct RotateArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
+    #[command(flatten)]
+    yes: IgnoredYes,
 }
 
 fn rotate(given: &RawOptions, args: &RotateArgs) -> Result<AppExitCode, AppError> {
