@@ -41,6 +41,7 @@ pub mod compaction_hashes;
 pub mod data_state;
 pub mod embedded;
 pub mod external;
+pub mod join_grace;
 pub mod keys;
 pub mod log_line;
 mod member_report;

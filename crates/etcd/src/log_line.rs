@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use tracing::Level;
 
 use crate::child::output::{ChildLogFormat, LogLine};
-use crate::client_socket;
+use crate::{client_socket, join_grace};
 
 /// The maximum length of the reason for an exit.
 const MAX_REASON_CHARS: usize = 400;
@@ -346,8 +346,12 @@ const HARMLESS_WARNINGS: [HarmlessWarning; 22] = [
     ("Running http and grpc server on single port. This is not recommended for production.", None),
 ];
 
-/// Checks whether a line is one of the warnings that healthy servers also log.
+/// Checks whether a line is one of the warnings that healthy servers also log, at any time or during a join.
 pub(super) fn is_harmless(entry: &LogLine) -> bool {
+    if join_grace::explains(entry) && join_grace::is_active() {
+        return true;
+    }
+
     HARMLESS_WARNINGS.iter().any(|(message, field)| {
         entry.message == *message
             && field.is_none_or(|(name, values)| {

@@ -12,6 +12,7 @@ use quorate_base::{clock, faults, host};
 use quorate_config::encryption::EncryptionMode;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::child::handle::ChildState;
+use quorate_etcd::join_grace::{self, JOIN_GRACE_TTL};
 use quorate_etcd::log_line;
 use quorate_pki::{PEER_CA, SERVER_CA};
 use quorate_plan::cluster_health;
@@ -299,6 +300,17 @@ struct LoggedProblem {
     since: Instant,
     /// True if the `on-event` command was notified of the problem.
     is_reported: bool,
+    /// False while the warning is postponed, because a join explains the problem.
+    is_logged: bool,
+}
+
+/// Checks whether a join can explain a problem with `code` that has lasted for `age`. The age is limited, because a
+/// join that keeps failing would extend the grace period forever.
+fn is_expected_during_join(code: ErrorCode, age: Duration) -> bool {
+    use ErrorCode::{LauncherUnreachable, LearnerPresent, MemberUnreachable, NoFailureTolerated};
+
+    matches!(code, LauncherUnreachable | LearnerPresent | MemberUnreachable | NoFailureTolerated)
+        && age < JOIN_GRACE_TTL
 }
 
 /// Tracks the problems that were logged, so that each is logged once when it begins and once when it is resolved.
@@ -316,11 +328,11 @@ impl LoggedProblems {
         let (hidden, resolved): (Vec<_>, Vec<_>) =
             resolved.into_iter().partition(|logged| found.cannot_observe(logged.problem.code));
 
-        for LoggedProblem { problem, is_reported, .. } in resolved {
+        for LoggedProblem { problem, is_reported, is_logged, .. } in resolved {
             if is_reported {
                 events.send_problem_event(EventKind::ProblemEnded, &problem);
             }
-            if problem.code != ErrorCode::EtcdNotServing {
+            if is_logged && problem.code != ErrorCode::EtcdNotServing {
                 tracing::info!(code = problem.code.name(), "problem resolved");
             }
         }
@@ -335,16 +347,23 @@ impl LoggedProblems {
             if is_reported && !was_reported {
                 events.send_problem_event(EventKind::ProblemBegan, problem);
             }
-            self.0.push(LoggedProblem { problem: problem.clone(), since, is_reported });
 
-            if before.is_some() || problem.code == ErrorCode::EtcdNotServing {
+            let was_logged = before.is_some_and(|logged| logged.is_logged);
+            let is_expected =
+                join_grace::is_active() && is_expected_during_join(problem.code, now.duration_since(since));
+            let is_logged = was_logged || !is_expected;
+            self.0.push(LoggedProblem { problem: problem.clone(), since, is_reported, is_logged });
+
+            if was_logged || problem.code == ErrorCode::EtcdNotServing {
                 continue;
             }
 
             let code = problem.code.name();
             let next = problem.next.as_deref().map(verbatim);
             let message = &problem.message;
-            if problem.condition == HealthCondition::Unhealthy {
+            if is_expected {
+                tracing::debug!(code, "{message}");
+            } else if problem.condition == HealthCondition::Unhealthy {
                 tracing::error!(code, next, "{message}");
             } else {
                 tracing::warn!(code, next, "{message}");
@@ -355,3 +374,15 @@ impl LoggedProblems {
 
 /// How often the launcher assesses the server for the log and the service manager.
 pub const ASSESSMENT_INTERVAL: Duration = Duration::from_secs(3);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn join_only_postpones_its_own_problems_and_not_forever() {
+        assert!(is_expected_during_join(ErrorCode::NoFailureTolerated, Duration::ZERO));
+        assert!(!is_expected_during_join(ErrorCode::NoFailureTolerated, JOIN_GRACE_TTL));
+        assert!(!is_expected_during_join(ErrorCode::DiskFull, Duration::ZERO));
+    }
+}

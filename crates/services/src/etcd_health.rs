@@ -337,7 +337,12 @@ impl HealthMonitor {
                     (&*present, &health)
                     && self.child.borrow().state == ChildState::Running(RaftRole::Voter)
                 {
-                    tracing::warn!(why, "etcd is no longer healthy");
+                    // If this lasts, `monitor_process` warns about it.
+                    if quorate_etcd::join_grace::is_active() {
+                        tracing::info!(why, "etcd is no longer healthy");
+                    } else {
+                        tracing::warn!(why, "etcd is no longer healthy");
+                    }
                 } else if let (EtcdHealth::Unhealthy(_) | EtcdHealth::NoDatabase { .. }, EtcdHealth::Healthy(_)) =
                     (&*present, &health)
                     && self.child.borrow().state == ChildState::Running(RaftRole::Voter)

@@ -34,7 +34,7 @@ mod cases {
     }
 
     pub fn a_second_server_joins_with_the_token_and_both_vote(etcd: &Etcd) {
-        let mut cluster = Cluster::joining(etcd, 2);
+        let mut cluster = Cluster::joining(etcd, 2).with(|node| node.env("QUORATE_TEST_JOIN_GRACE_MS", "4000"));
         cluster[0].start_ready();
         cluster[0].etcdctl(&["put", "before", "1"]);
         cluster[1].start_ready();
@@ -45,6 +45,9 @@ mod cases {
         }
         cluster[1].etcdctl(&["put", "after", "2"]);
         assert_eq!(cluster[0].etcdctl(&["get", "after", "--print-value-only"]), "2\n");
+
+        // No third server follows, so the postponed warning is logged.
+        cluster[0].wait_code(quorate_base::error::ErrorCode::NoFailureTolerated, &["WARN"]);
         cluster.stop();
     }
 }
@@ -243,6 +246,23 @@ fn founders_wait_for_all_and_a_wiped_one_joins_its_cluster_again() {
     cluster.all_mut(Node::wait_ready);
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     let id = cluster[1].status_json()["member"]["cluster_id"].clone();
+
+    eventually("the founder's restart", || cluster.nodes().iter().find(|node| node.has_event("timing-changed")));
+    for node in cluster.nodes() {
+        wait_for_voters(node, 3);
+        // A busy machine may cause other warnings, such as slow writes.
+        let about_join = ["peer", "member", "learner", "tolerate", "healthy"];
+        let is_alarming = |line: &&str| {
+            line.contains("SIGKILL") || (line.contains(" WARN ") && about_join.iter().any(|word| line.contains(word)))
+        };
+        let log = node.log_since_start();
+        assert_eq!(log.lines().filter(is_alarming).collect::<Vec<_>>(), [""; 0], "{}", node.name);
+    }
+
+    // A snapshot on any server is enough for an upgrade.
+    eventually("a snapshot", || (cluster[1].quorate(&["backup"]).code == Some(0)).then_some(()));
+    eventually("the check to pass", || (cluster[2].quorate(&["upgrade-check"]).code == Some(0)).then_some(()));
+
     // The one that has begun the cluster loses its data and its record, while the cluster lives: it begins no second
     // one.
     cluster[0].stop();

@@ -22,6 +22,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 use tracing::Level;
 
+use crate::join_grace;
 use crate::raft_events::RaftLogParser;
 
 const MAX_LINE_BYTES: usize = 16 << 10;
@@ -163,6 +164,12 @@ impl OutputTail {
         {
             lines.observations.push(Observation::at(clock::unix_millis(clock::now()), event));
         }
+
+        // While etcd starts, it replays earlier joins from its WAL.
+        if !matches!(lines.informational, InfoLines::Held(_)) && join_grace::reports_join(line) {
+            join_grace::begin();
+        }
+
         if lines.last.len() == MAX_TAIL_LINES {
             lines.last.pop_front();
         }

@@ -46,6 +46,8 @@ use quorate_base::{clock, host, log_failure, systemd};
 use quorate_config::Config;
 use quorate_etcd::binary;
 use quorate_etcd::binary::{InstalledEtcd, stop_timeout};
+use quorate_etcd::join_grace;
+use quorate_etcd::settings::StartMode;
 use quorate_recovery::vote;
 use quorate_services::context::LauncherCommand;
 use quorate_services::recovery::PendingRecovery;
@@ -266,6 +268,9 @@ async fn run_once(
     let config = start::with_kept_host(config, prepared.start.kept_host.as_ref());
     config.register_own_listeners();
     startup_log::log_start(&prepared.start);
+    if matches!(prepared.start.identity.beginning, StartMode::Found { .. } | StartMode::JoinCluster { .. }) {
+        join_grace::begin();
+    }
     let AssembledServer { mut launcher, launch } = assemble::assemble(config, reloader, prepared)?;
     let password = launcher.state.context.token.password();
     tokio::task::spawn_blocking(move || startup_log::warn_if_token_is_weak(&password));

@@ -12,6 +12,7 @@ use quorate_base::clock;
 use quorate_base::error::AppError;
 use quorate_etcd::child::handle::{ChildState, ChildStatus, LaunchSpec, RaftRole, SupervisorHandle};
 use quorate_etcd::client::MemberHealth;
+use quorate_etcd::join_grace;
 use quorate_plan::membership::ListedMember;
 
 use crate::cluster::service::ClusterService;
@@ -69,6 +70,8 @@ async fn restart(timing: &TimingRestart, facts: &MemberHealth) -> Result<(), App
         let Some(target) = other_voters(facts).next() else { return Ok(()) };
         timing.service.etcd().await?.move_leader(target).await?;
     }
+
+    join_grace::begin();
     let begun = clock::monotonic();
     timing.handle.kill().await?;
     timing.handle.start(timing.launch.clone()).await?;

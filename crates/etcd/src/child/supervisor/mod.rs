@@ -328,7 +328,14 @@ impl<S: SpawnChild> Supervisor<S> {
         pending.add(command);
         self.terminate_then_kill(&mut process, at_once, &mut pending).await;
         let Some(exit) = process.reap().await else { return self.handle_unkillable(process.pid(), pending) };
-        tracing::info!(event = "etcd-stopped", pid = process.pid(), exit, "etcd stopped");
+
+        // The restart after a join has an event of its own, and its SIGKILL would look like a failure.
+        if at_once && !pending.is_shutdown && crate::join_grace::is_active() {
+            tracing::debug!(event = "etcd-stopped", pid = process.pid(), exit, "etcd stopped");
+        } else {
+            tracing::info!(event = "etcd-stopped", pid = process.pid(), exit, "etcd stopped");
+        }
+
         if pending.is_shutdown {
             self.enter_stopped();
             pending.reply_to_all(&Ok(()));

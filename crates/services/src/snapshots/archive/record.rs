@@ -99,10 +99,11 @@ pub(super) async fn run(service: &Arc<SnapshotService>, view: &ViewService) -> O
             // The health monitor already reports an etcd that is down.
             let failure = if is_running(service, &context.child.borrow()) { failure } else { None };
             match &failure {
-                // After a restore on another server, a shared database's engine restarts without a new process.
+                // After a restore on another server, a shared database's engine restarts without a new process. After
+                // a join, the leader changes.
                 Some(report)
                     if report.code == ErrorCode::EtcdRequestFailed
-                        && context.binary.datastore.is_shared()
+                        && (context.binary.datastore.is_shared() || quorate_etcd::join_grace::is_active())
                         && pause < QUIET_RETRY_INTERVAL => {}
                 Some(report) if logged.is_new(report) => {
                     log_failure!(warn, report.clone(), "cannot archive changes; retrying");
