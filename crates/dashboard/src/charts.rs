@@ -212,10 +212,26 @@ fn schedule_chart(
         ScheduleRow::match_slots(&due, &kept, period.now)
     };
 
+    let lanes: Vec<_> = nodes.chain(has_bucket.then_some(BUCKET_LABEL)).map(|place| (place, lane(place))).collect();
+    render_schedule(period, &lanes, next)
+}
+
+/// Renders the rows of the schedule chart with the names of their stores. If all rows are empty, it only renders the
+/// time of the next snapshot.
+fn render_schedule(period: &Period, lanes: &[(&str, ScheduleRow)], next: Option<u64>) -> Markup {
+    let head =
+        html! { div.head { h2 { "Scheduled snapshots" } a.button.first href="snapshots#now" { "Snapshot now" } } };
+    if lanes.iter().all(|(_, lane)| lane.saved.is_empty() && lane.missing.is_empty()) {
+        return html! {
+            (head)
+            @if let Some(next) = next { p.note { "The next snapshot is due at " (format_time(next, period.now)) "." } }
+        };
+    }
+
     html! {
-        div.head { h2 { "Scheduled snapshots" } a.button.first href="snapshots#now" { "Snapshot now" } }
+        (head)
         div.lanes {
-            @for place in nodes.chain(has_bucket.then_some(BUCKET_LABEL)) { (render_schedule_row(period, place, &lane(place), next)) }
+            @for (place, lane) in lanes { (render_schedule_row(period, place, lane, next)) }
             (period.render_axis())
         }
         p.legend.note {
@@ -326,7 +342,8 @@ fn render_plot(
 #[allow(clippy::cast_precision_loss, reason = "a picture")]
 fn database_size_chart(period: &Period, servers: &[MetricsHistory]) -> Markup {
     let quota = servers.first().map_or(0, |server| server.quota);
-    let largest = servers.iter().flat_map(|server| &server.samples).map(|sample| sample.db_size).max().unwrap_or(0);
+    let sizes = servers.iter().flat_map(|server| &server.samples).map(|sample| sample.db_size);
+    let Some(largest) = sizes.max() else { return Markup::default() };
     let scale = Scale {
         top: size_scale(largest, quota) as f64,
         limit: (quota > 0).then_some((quota / 100 * QUOTA_WARNING_PERCENT) as f64),
@@ -416,6 +433,19 @@ mod tests {
         // The last snapshot is not missing until its grace period has passed.
         assert_eq!(lane(&[400_060], 500_100).missing, Vec::<u64>::new());
         assert_eq!(lane(&[400_060], 502_000).missing, [500_000]);
+    }
+
+    #[test]
+    fn charts_without_data_are_hidden() {
+        let period = Period::covering([0], NOW);
+        let schedule = |saved: Vec<u64>| {
+            render_schedule(&period, &[("node1", ScheduleRow { saved, missing: Vec::new() })], Some(NOW)).into_string()
+        };
+
+        let empty = schedule(Vec::new());
+        assert!(!empty.contains("<svg") && empty.contains("Snapshot now"), "{empty}");
+        assert!(schedule(vec![NOW]).contains("<svg"));
+        assert_eq!(database_size_chart(&period, &[MetricsHistory::default()]).into_string(), "");
     }
 
     #[test]

@@ -1,14 +1,18 @@
 //! Lists the recent elections and stalls on the overview page.
 
 use maud::{Markup, html};
-use quorate_plan::incident::Incident;
+use quorate_api::health_summary::HealthSummary;
+use quorate_api::status::ServerStatus;
 
 use super::formatting::{format_time, parse_time};
 
 const MAX_SHOWN: usize = 8;
 
-/// Renders the newest of `incidents`, or nothing if there are none.
-pub fn render_section(incidents: &[Incident], now: u64) -> Markup {
+/// Renders the newest incidents that no current problem explains, or nothing if there are none.
+pub fn render_section(status: &ServerStatus, now: u64) -> Markup {
+    let health = HealthSummary::of(status);
+    let incidents: Vec<_> = status.incidents.iter().filter(|incident| health.shows(incident)).collect();
+
     html! {
         @if !incidents.is_empty() {
             section id="incidents" {

@@ -15,7 +15,7 @@ use quorate_api::keys::{CopyKeysRequest, CopyKeysResponse, KeySource};
 use quorate_base::error::ErrorReport;
 use quorate_base::error::with_given_flags;
 use quorate_base::shell::quote;
-use quorate_base::text::format_bytes;
+use quorate_base::text::{format_bytes, plural};
 use quorate_plan::archive::moment::{Moment, is_moment};
 use quorate_snapshot::kubernetes::REGISTRY_PREFIX;
 
@@ -25,6 +25,26 @@ use super::key_source::{self, format_revision, key_param, page_link};
 use super::layout::{self, NavTab, PageLayout, spell_count};
 use super::next_step;
 use super::sessions::BrowserSession;
+
+/// The words for an action, which are the same as in `quorate revert`, `undelete` or `etcd-snapshot copy-back`.
+struct ActionWords {
+    imperative: &'static str,
+    /// Follows the keys, as in "Copy two keys back".
+    particle: &'static str,
+    infinitive: &'static str,
+}
+
+impl ActionWords {
+    const fn of(request: &CopyKeysRequest) -> Self {
+        if request.revert {
+            Self { imperative: "Revert", particle: "", infinitive: "revert" }
+        } else if request.deleted {
+            Self { imperative: "Bring", particle: " back", infinitive: "bring back" }
+        } else {
+            Self { imperative: "Copy", particle: " back", infinitive: "copy back" }
+        }
+    }
+}
 
 /// Renders the preview for the keys that the parameter `name` or `prefix` selects.
 pub async fn page(
@@ -85,7 +105,9 @@ async fn respond(dashboard: &DashboardContext, session: &BrowserSession, mut req
         Err(error) => return layout::unavailable_page(session, NavTab::Keys, &error),
     };
 
-    let frame = PageLayout { title: "Copy keys back", tab: NavTab::Keys, session, refresh: None };
+    let words = ActionWords::of(&request);
+    let title = format!("{} keys{}", words.imperative, words.particle);
+    let frame = PageLayout { title: &title, tab: NavTab::Keys, session, refresh: None };
     if status.external.is_some() {
         return layout::page(&frame, Some(&status), &render_external_help(&request));
     }
@@ -97,7 +119,14 @@ async fn respond(dashboard: &DashboardContext, session: &BrowserSession, mut req
         Ok(answer) => {
             request.from.clone_from(&answer.from);
             if !answer.summary.dry_run {
-                let mut notice = format!("{}.", layout::capitalize(&answer.summary.to_text()));
+                let written = plural(answer.summary.copied + answer.summary.overwritten, "key");
+                let mut notice = if request.revert {
+                    format!("Reverted {written}.")
+                } else if request.deleted {
+                    format!("Brought back {written}.")
+                } else {
+                    format!("{}.", layout::capitalize(&answer.summary.to_text()))
+                };
                 if !answer.summary.complete {
                     notice = format!(
                         "{notice} Not reverted, because they have changed again: {}",
@@ -123,6 +152,7 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
     let summary = &preview.summary;
     let written = summary.copied + summary.overwritten;
     let keys = spell_count(written, "key");
+    let words = ActionWords::of(request);
 
     let revision = request.revision.map(|revision| revision.to_string()).unwrap_or_default();
     let selection = [
@@ -136,8 +166,8 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
         |value| page_link("copy-back", &request.from, &[&selection[..], &[("overwrite", value)]].concat());
 
     let (class, title) = match written {
-        0 => ("", "There is nothing to copy back.".to_owned()),
-        _ => ("attention", format!("Copy {keys} back into the live data?")),
+        0 => ("", format!("There is nothing to {}.", words.infinitive)),
+        _ => ("attention", format!("{} {keys}{}?", words.imperative, words.particle)),
     };
 
     html! {
@@ -187,7 +217,7 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
                 }
             }
             div.actions {
-                @if written > 0 { button.first.danger[summary.overwritten > 0] { "Copy " (keys) " back (" (format_bytes(summary.bytes)) ")" } }
+                @if written > 0 { button.first.danger[summary.overwritten > 0] { (words.imperative) " " (keys) (words.particle) " (" (format_bytes(summary.bytes)) ")" } }
                 a.button href=(back_link(request)) { (if written > 0 { "Cancel" } else { "Back to the keys" }) }
             }
         }

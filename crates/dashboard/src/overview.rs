@@ -47,7 +47,7 @@ pub async fn page(
         (summary)
         (undo::render_section(&answering, now).await)
         (render_server_table(&status))
-        (incidents::render_section(&status.incidents, now))
+        (incidents::render_section(&status, now))
         (charts::render(&dashboard, &status, &answering).await)
     };
 
@@ -66,7 +66,7 @@ pub fn render_summary(status: &ServerStatus, may_restore: bool, now: u64) -> (St
     let health = HealthSummary::of(status);
     let mut issues: Vec<DisplayedProblem> = health.causes.iter().map(DisplayedProblem::from).collect();
     let class = condition_class(health.condition);
-    let title = heading(status, issues.first());
+    let title = heading(status);
     issues.extend(status.warnings.iter().map(DisplayedProblem::from));
     let summary = html! {
         section.answer.(class) id="answer" aria-live="polite" {
@@ -94,9 +94,11 @@ pub async fn not_found(
     (StatusCode::NOT_FOUND, layout::page(&frame, dashboard.status().await.ok().as_ref(), &contents)).into_response()
 }
 
-/// Returns the sentence for the page's heading. `worst` is the most severe problem.
-fn heading(status: &ServerStatus, worst: Option<&DisplayedProblem>) -> String {
+/// Returns the sentence for the page's heading, which names the most severe problem.
+pub fn heading(status: &ServerStatus) -> String {
     let size = status.size;
+    let worst = HealthSummary::of(status).causes.first().map(DisplayedProblem::from);
+
     match (status.condition(), worst) {
         (_, Some(worst)) => layout::headline(&worst.message),
         (HealthCondition::Healthy, None) if status.external.is_some() => {

@@ -140,7 +140,7 @@ impl RestoreConfirmation<'_> {
                     h2 { "What will happen" }
                     ul {
                         @if self.is_moment() { li { "The cluster returns to " (plan.snapshot) "." } }
-                        @if self.is_on_earlier_timeline(status) { li id="earlier" { "This moment is on an earlier timeline, so it is from before the last restore or reset." } }
+                        @if self.is_on_earlier_timeline(status) { li id="earlier" { "This moment is from before the last restore or reset." } }
                         li { "The data passed a test restore: " (spell_count(usize::try_from(plan.keys).unwrap_or(usize::MAX), "key")) " at revision " (with_thousands_separators(plan.revision.unsigned_abs())) "." }
                         @if let Some(discards) = &plan.discards { li id="discards" { "This discards " (discards) "." } }
                         @if plan.loss.is_some_and(|loss| loss.drops_leases) { li id="leases" { "All leases are deleted, together with their keys. To keep them, run " code { "quorate restore" } " with " code { "--keep-leases" } " instead." } }

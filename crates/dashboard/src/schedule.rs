@@ -116,10 +116,10 @@ fn render_heading(
     let kept = retention_summary(saved_value(settings, &options::ETCD_SNAPSHOT_RETENTION).unwrap_or_default(), policy);
 
     let promise = format!("Snapshots are taken {when} and stored {place}.");
+    let outage = super::overview::heading(status);
     let (class, title) = match uploads {
         _ if !issues.is_empty() => ("attention", "Backups are failing."),
-        // A server that does not serve takes no snapshots.
-        _ if status.member.is_none() => ("attention", "No snapshots can be taken while this server is not serving."),
+        _ if status.member.is_none() => ("attention", outage.as_str()),
         Some(uploads) if uploads.last.is_none() || uploads.pending > 0 => ("", promise.as_str()),
         // Green would suggest that the form was accepted.
         _ if has_unsaved => ("", promise.as_str()),

@@ -94,6 +94,9 @@ fn restore_works_with_a_server_down_and_without_quorum() {
     browser.wait(".command .copy", "Copied");
     browser.assert_readable("no-quorum-overview");
     has_no_barrier(&browser);
+    assert!(!browser.text("#incidents").unwrap_or_default().contains("unknown so far"));
+    browser.open(&format!("{}recurring", pages.address));
+    browser.wait("h1", "quorum");
     browser.open(&format!("{}snapshots", pages.address));
     browser.assert_readable("no-quorum-snapshots");
     browser.layout_faults(360);

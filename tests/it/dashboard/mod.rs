@@ -328,7 +328,7 @@ fn three_servers_are_seen_from_one() {
     // They are drawn while the page is open, and have all servers.
     let drawn = browser.wait("#database", "node3");
     assert!(drawn.contains("node1") && drawn.contains("MiB") | drawn.contains("KiB"), "{drawn}");
-    browser.wait("#schedule", "node2");
+    browser.wait("#schedule", "Snapshot now");
     assert!(browser.wait("#database .scale", "iB").ends_with('0'));
     has_no_barrier(&browser);
     browser.assert_readable("healthy-overview");

@@ -99,7 +99,7 @@ fn a_deletion_is_found_on_the_timeline_and_the_moment_before_it_is_restored() {
         browser.text("#windows").filter(|table| table.contains("(current)"))
     });
     browser.wait("#list", "/later/49");
-    browser.wait("#list li.earlier", before.split_once(':').unwrap().1);
+    browser.wait("#list li.earlier", "Restored or reset at");
     browser.assert_readable("timeline-after-restore");
     // A key is found in the form in which the page shows it.
     browser.open(&format!("{}timeline?prefix=/prod/z<b>%5Cx1b", pages.address));
@@ -233,10 +233,10 @@ fn a_deletion_leads_to_exactly_its_keys() {
     browser.wait("#deletion", "quorate undelete");
 
     browser.open(&format!("{}timeline?deleted=on", pages.address));
-    browser.wait("#list li:first-child .links a:first-child", "Copy these 60 keys back");
+    browser.wait("#list li:first-child .links a:first-child", "Bring these 60 keys back");
     browser.assert_readable("timeline-deletions");
     browser.click("#list li:nth-child(3) .copy-back");
-    browser.wait("h1", "Copy one key");
+    browser.wait("h1", "Bring one key back");
     browser.click("#confirm button");
     browser.wait("#notice.good", "1 key");
     browser.assert_readable("keys-copied");

@@ -5,7 +5,9 @@
 use maud::{Markup, html};
 use quorate_api::archive_search::{ArchiveSearchResponse, ListedKeys, ListedRevision, RestorableMoment};
 use quorate_api::status::ServerStatus;
+use quorate_base::clock;
 use quorate_base::error::ErrorReport;
+use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::{Moment, to_utc};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
@@ -14,7 +16,7 @@ use super::query::{ListPosition, TimelineQuery};
 use super::summary::{format_exact_time, window_before};
 use crate::actions::RestoreSubject;
 use crate::document::{link, link_with_all};
-use crate::layout::{capitalize, with_thousands_separators};
+use crate::layout::{capitalize, format_time, with_thousands_separators};
 use crate::restore_plan::plan_url;
 use crate::{external, layout};
 
@@ -60,8 +62,10 @@ fn render_form(query: &TimelineQuery) -> Markup {
 
 fn describe_moment(moment: &RestorableMoment) -> Markup {
     html! {
-        "Revision " (moment.revision) " on timeline " span.mono { (moment.timeline.to_string()) }
-        @if let Some(ms) = moment.time_ms { ", recorded at " (format_exact_time(ms)) }
+        span title={ "On the timeline " (moment.timeline.to_string()) } {
+            "Revision " (moment.revision)
+            @if let Some(ms) = moment.time_ms { ", recorded at " (format_exact_time(ms)) }
+        }
     }
 }
 
@@ -133,7 +137,7 @@ fn render_list(status: &ServerStatus, found: &ArchiveSearchResponse, query: &Tim
         older_than: Some(ListPosition { time_ms: oldest.time_ms, revision: oldest.revision }),
         ..query.clone()
     });
-    let has_timelines = found.windows.windows(2).any(|pair| pair[0].timeline != pair[1].timeline);
+    let now = clock::unix_seconds(clock::now());
 
     html! {
         div.head { h2 { (list_title(query)) } span.note { "The archive does not record who made a change." } }
@@ -143,14 +147,23 @@ fn render_list(status: &ServerStatus, found: &ArchiveSearchResponse, query: &Tim
         @if found.changes.is_empty() { p id="list" { "No archived change matches." } }
         @else { ol.changes id="list" { @for (index, change) in found.changes.iter().enumerate() {
             @if Some(&change.timeline) != current && timeline_above(index).is_some_and(|above| *above != change.timeline) {
-                li.earlier { span.is.attention {
-                    "The changes below are on the earlier timeline " span.mono { (change.timeline.to_string()) }
-                    ". A restore or a reset ended it, so the live data may not include them."
-                } }
+                li.earlier { (render_divider(&found.windows, change, now)) }
             }
-            (render_change(change, has_timelines, status.external.is_some()))
+            (render_change(change, status.external.is_some()))
         } } }
         @if let Some(older) = older { p.pages { a id="older" href=(older.link("changes")) { "Older changes" } } }
+    }
+}
+
+/// Renders the line above `change`, which is the last listed change before a restore or a reset.
+fn render_divider(windows: &[ArchiveWindow], change: &ListedRevision, now: u64) -> Markup {
+    // The archive starts a new period as soon as the restored data is served.
+    let later = windows.iter().filter(|window| window.timeline != change.timeline && window.from_ms >= change.time_ms);
+    let restored_ms = later.map(|window| window.from_ms).min();
+
+    html! {
+        strong { "Restored or reset" @if let Some(ms) = restored_ms { " at " (format_time(ms / 1000, now)) } "." }
+        " The live data may not include the changes below."
     }
 }
 
@@ -164,7 +177,7 @@ fn render_keys(keys: &ListedKeys) -> Markup {
     }
 }
 
-fn render_change(change: &ListedRevision, shows_timeline: bool, is_external: bool) -> Markup {
+fn render_change(change: &ListedRevision, is_external: bool) -> Markup {
     let before = moment_name(&change.timeline, change.revision - 1);
     let after = moment_name(&change.timeline, change.revision);
 
@@ -179,20 +192,19 @@ fn render_change(change: &ListedRevision, shows_timeline: bool, is_external: boo
 
     html! {
         li {
-            div {
+            div title={ "Revision " (change.revision) " of the timeline " (change.timeline.to_string()) } {
                 @if change.is_late { "before " } (format_exact_time(change.time_ms))
-                div.note { "Revision " (change.revision) @if shows_timeline { " on " (change.timeline.to_string()) } }
             }
             div { @for keys in &change.keys { (render_keys(keys)) } }
             div.links {
                 @if let (Some(count), true) = (deleted, can_repair) {
                     a.copy-back href=(link_with_all("copy-back", &copy)) {
-                        @if count == 1 { "Copy this key back…" } @else { "Copy these " (with_thousands_separators(count)) " keys back…" }
+                        @if count == 1 { "Bring this key back…" } @else { "Bring these " (with_thousands_separators(count)) " keys back…" }
                     }
                 }
                 @if has_update && can_repair {
                     a.revert href=(link_with_all("copy-back", &revert)) {
-                        @if is_single { "Put the previous value back…" } @else { "Put the previous values back…" }
+                        @if is_single { "Revert this key…" } @else { "Revert these keys…" }
                     }
                 }
                 @if change.is_previous_restorable {

@@ -117,7 +117,7 @@ pub fn render_heading(status: &ServerStatus, found: &ArchiveSearchResponse, now_
                     Some(s3) => { ", and S3 " (describe_store(archive, s3, &windows, now_ms)) "." }
                     None => { ". To keep the changes in S3 as well, turn on " code { "etcd-s3-archive" } "." }
                 }
-                @if !others.is_empty() { " You can also return to a moment on another timeline, such as before a restore." }
+                @if !others.is_empty() { " You can also return to other periods, such as those before a restore." }
                 @if archive.is_limited_by_size { " The size limit of the archive shortens this period." }
             }
             @for failure in std::iter::once(&archive.local).chain(&archive.s3).filter_map(|store| store.last_failure.as_ref()) {
