@@ -15,6 +15,8 @@ use quorate_snapshot::fetch::BackupOrigin;
 use crate::cli::output::{self, DEFAULT_WIDTH, plural};
 
 pub(super) const DRY_RUN_SENTENCE: &str = "Dry run: nothing was changed.";
+/// What to do after a recovery if the servers that did not respond turn out to be serving.
+pub(super) const UNDO_ADVICE: &str = "leave them running, and undo this operation";
 
 /// The text of a plan or a result.
 #[derive(Default)]
@@ -81,32 +83,36 @@ pub(super) struct PlannedLoss<'a> {
 }
 
 impl PlannedLoss<'_> {
-    /// Gives a single count. The archive counts changed keys, so it takes precedence over the number of revisions.
+    /// Gives a single total. The archive counts each key of a revision, but may end before the current data.
     fn describe(&self) -> String {
         let prefixes = self.discards.map(|discards| discards.prefixes.as_slice()).unwrap_or_default();
         let archived: u64 = prefixes.iter().map(|one| one.changes).sum();
-        let is_exact = self.loss.revisions.is_some() && self.discards.is_some_and(|discards| discards.complete);
+        let total = self.loss.revisions.map(|revisions| revisions.max(archived));
 
         let each: Vec<String> = prefixes.iter().map(|one| format!("{} under {}", one.changes, one.prefix)).collect();
-        let each = sentence_list(&each);
+        let examples = if each.is_empty() { String::new() } else { format!(", including {}", sentence_list(&each)) };
 
-        match (self.loss.revisions, self.is_serving) {
-            (_, true) if archived > 0 && is_exact => format!("This discards all later changes, so far {each}"),
-            (_, false) if archived > 0 && is_exact => {
-                format!("This discards {}: {each}", plural(archived, "later change"))
-            }
-            _ if archived > 0 => format!("This discards all later changes, including {each}"),
+        match (total, self.is_serving) {
             (Some(0), true) => "This discards all later changes, but there are none so far".to_owned(),
             (Some(0), false) => "No key has changed since then".to_owned(),
-            (Some(count), true) => format!("This discards all later changes, so far {count}"),
-            (Some(count), false) => format!("This discards {}", plural(count, "later change")),
-            (None, _) => "This discards any later changes".to_owned(),
+            (Some(count), true) => format!("This discards all later changes: {count} so far{examples}"),
+            (Some(count), false) => format!("This discards {}{examples}", plural(count, "later change")),
+            (None, _) => format!("This discards any later changes{examples}"),
         }
     }
 }
 
 pub(super) fn sentence_list(nodes: &[String]) -> String {
     listed(&nodes.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+/// Says that `nodes` did not respond, and gives `advice` in case they are only cut off.
+pub(super) fn silent_servers(nodes: &[String], advice: &str) -> String {
+    let subject = if nodes.len() == 1 { "other servers are" } else { "they are" };
+    format!(
+        "{} did not respond. If {subject} still serving clients behind a network partition, {advice}",
+        sentence_list(nodes)
+    )
 }
 
 /// Returns the age of a time that is given in Unix seconds.
@@ -151,43 +157,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loss_has_one_count_and_is_only_exact_if_all_writes_are_known() {
-        let discards = |complete| DiscardedChanges {
-            prefixes: vec![
-                PrefixChanges { prefix: "/a/".into(), changes: 12 },
-                PrefixChanges { prefix: "/b/".into(), changes: 7 },
-            ],
-            complete,
-        };
+    fn loss_has_one_total_that_is_never_below_the_number_of_revisions() {
+        let prefix = |prefix: &str, changes| PrefixChanges { prefix: prefix.into(), changes };
+        let archived = DiscardedChanges { prefixes: vec![prefix("/a/", 12), prefix("/b/", 7)], complete: true };
 
         for (revisions, discards, is_serving, expected) in [
-            (Some(5), Some(discards(true)), false, "This discards 19 later changes: 12 under /a/ and 7 under /b/"),
-            (
-                Some(5),
-                Some(discards(true)),
-                true,
-                "This discards all later changes, so far 12 under /a/ and 7 under /b/",
-            ),
-            (
-                Some(5),
-                Some(discards(false)),
-                false,
-                "This discards all later changes, including 12 under /a/ and 7 under /b/",
-            ),
-            (
-                None,
-                Some(discards(true)),
-                false,
-                "This discards all later changes, including 12 under /a/ and 7 under /b/",
-            ),
-            (Some(5), None, false, "This discards 5 later changes"),
-            (Some(5), None, true, "This discards all later changes, so far 5"),
-            (Some(0), None, false, "No key has changed since then"),
-            (Some(0), None, true, "This discards all later changes, but there are none so far"),
-            (None, None, false, "This discards any later changes"),
+            (Some(5), Some(&archived), false, "19 later changes, including 12 under /a/ and 7 under /b/"),
+            (Some(4900), Some(&archived), false, "4900 later changes, including 12 under /a/ and 7 under /b/"),
+            (Some(5), Some(&archived), true, "all later changes: 19 so far, including 12 under /a/ and 7 under /b/"),
+            (None, Some(&archived), false, "any later changes, including 12 under /a/ and 7 under /b/"),
+            (Some(5), None, false, "5 later changes"),
+            (Some(5), None, true, "all later changes: 5 so far"),
+            (Some(0), None, true, "all later changes, but there are none so far"),
+            (None, None, false, "any later changes"),
         ] {
             let loss = RestoreLoss { revisions, ..RestoreLoss::default() };
-            assert_eq!(PlannedLoss { loss, discards: discards.as_ref(), is_serving }.describe(), expected);
+            assert_eq!(PlannedLoss { loss, discards, is_serving }.describe(), format!("This discards {expected}"));
         }
     }
 

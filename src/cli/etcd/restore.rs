@@ -130,7 +130,8 @@ pub(super) fn run(
 
     if args.dry_run {
         let plan = request_dry_run(target, &request)?;
-        if !output::print_structured(&plan, args.output)? {
+        // In JSON, a note already has that revision.
+        if !output::print_structured(&RestorePlan { bumped_revision: None, ..plan.clone() }, args.output)? {
             output::print_stdout(&format!("{DRY_RUN_SENTENCE} The data was verified.\n{}", format_plan(&plan)))?;
         }
         return Ok(AppExitCode::Done);
@@ -220,8 +221,11 @@ fn wait_and_report(
         text.sentence(&shared_database_summary(&status, &sharing, what));
     } else if args.undo.is_some() {
         text.sentence(&format!("Undid the restore on {servers}. The replaced data is kept"));
-    } else {
+    } else if matches!(target, ControlTarget::Local(_)) {
         text.advice(&with_given_flags(&format!("{what} on {servers}. To go back: quorate restore --undo")));
+    } else {
+        // That command always acts on the server of the host on which it runs.
+        text.advice(&format!("{what} on {servers}. To go back, run this on {}: quorate restore --undo", status.node));
     }
 
     if output::is_verbose() {

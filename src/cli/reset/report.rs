@@ -14,7 +14,7 @@ use quorate_recovery::report::RecoveryReport;
 use quorate_snapshot::kubernetes;
 
 use crate::cli::output::{self, plural};
-use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanText, PlannedLoss, sentence_list};
+use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanText, PlannedLoss, UNDO_ADVICE};
 
 pub(super) fn print_report(
     report: &RecoveryReport,
@@ -88,18 +88,11 @@ fn display_path(path: &Path) -> String {
     escape_control(&path.display().to_string())
 }
 
-/// Warns about servers that did not respond. They may still be serving clients behind a network partition.
-fn partition_warning(report: &RecoveryReport) -> Option<String> {
-    let (subject, verb) = match report.silent.len() {
-        0 => return None,
-        1 => ("it", "is"),
-        _ => ("they", "are"),
-    };
-    Some(format!(
-        "Warning: {} did not respond. Make sure that {subject} {verb} stopped, because {subject} may still be serving \
-         clients behind a network partition",
-        sentence_list(&report.silent)
-    ))
+/// Warns about servers that did not respond, because they may still be serving clients. `advice` is for that case.
+fn partition_warning(report: &RecoveryReport, advice: &str) -> Option<String> {
+    // An undo may be what returns this server to them.
+    let advice = if report.kind == Some(OperationKind::Undo) { "they continue without this server" } else { advice };
+    (!report.silent.is_empty()).then(|| format!("Warning: {}", plan_text::silent_servers(&report.silent, advice)))
 }
 
 /// Formats the report of `--rejoin`.
@@ -175,7 +168,7 @@ fn add_notes(text: &mut PlanText, report: &RecoveryReport) {
     report.notes.iter().filter(|note| !is_repeated(note)).for_each(|note| text.note(note));
 }
 
-/// Formats the report of a completed operation. The warnings come before the command that starts the server.
+/// Formats the report of a completed operation. Only what must be done before the start precedes that command.
 fn format_done(report: &RecoveryReport, caller: RecoveryProcess) -> String {
     let act = report.kind.unwrap_or(OperationKind::Reset);
     let mut text = PlanText::default();
@@ -183,10 +176,9 @@ fn format_done(report: &RecoveryReport, caller: RecoveryProcess) -> String {
 
     // In this case, the sentences about the other servers cover a partition.
     let is_covered = lacks_quorum(report, act) && has_other_servers(report) && caller == RecoveryProcess::Command;
-    if !is_covered && let Some(warning) = partition_warning(report) {
+    if !is_covered && let Some(warning) = partition_warning(report, UNDO_ADVICE) {
         text.sentence(&warning);
     }
-    add_notes(&mut text, report);
     if report.has_kubernetes_keys {
         text.note(kubernetes::STOP_CONTROLLERS_BEFORE_START);
     }
@@ -195,6 +187,7 @@ fn format_done(report: &RecoveryReport, caller: RecoveryProcess) -> String {
         text.advice(&step);
     }
 
+    add_notes(&mut text, report);
     report.origin.iter().for_each(|origin| text.origin(origin));
     if !report.cleared_alarms.is_empty() {
         text.sentence(&format!("These alarms were cleared: {}", report.cleared_alarms.join(", ")));
@@ -336,7 +329,7 @@ fn format_dry_run(report: &RecoveryReport) -> String {
         text.sentence(&format!("The current data moves to {}", display_path(old)));
     }
 
-    if let Some(warning) = partition_warning(report) {
+    if let Some(warning) = partition_warning(report, "do not continue") {
         text.sentence(&warning);
     }
     add_notes(&mut text, report);

@@ -19,7 +19,7 @@ use super::new_machine::{self, NewConfiguration};
 use super::online::undone_operation;
 use super::plan::RestoreSummary;
 use crate::cli::output::{OutputFormat, plural};
-use crate::cli::plan_text::sentence_list;
+use crate::cli::plan_text::{UNDO_ADVICE, sentence_list, silent_servers};
 use crate::cli::recovery_host::{self, RecoveryHost};
 use crate::cli::{interrupt, output, process, reset};
 
@@ -95,6 +95,10 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     }
     // A rehearsal reads the bucket, but must never be recorded there.
     report.notes.retain(|note| !context.args.copy || note != UNRECORDED_WARNING);
+    let unexpected: Vec<String> = report.silent.iter().filter(|node| !plan.excluded.contains(node)).cloned().collect();
+    if !unexpected.is_empty() && matches!(method, RestoreMethod::Reset | RestoreMethod::Offline) {
+        report.notes.push(silent_servers(&unexpected, UNDO_ADVICE));
+    }
     interrupt::set_message("");
     plan.keys = report.keys;
     plan.revision = report.revision.map(|(_, after)| after);

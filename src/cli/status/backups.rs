@@ -83,6 +83,10 @@ pub(super) fn lines(status: &ServerStatus, health: &HealthSummary) -> Vec<String
     lines.extend(snapshot_warnings(&status.snapshots, health));
 
     if let Some(archive) = &status.archive {
+        let lacks_snapshot = |store: &ArchiveStoreStatus| store.is_base_missing && !store.windows.is_empty();
+        if lacks_snapshot(&archive.local) || archive.s3.as_ref().is_some_and(lacks_snapshot) {
+            lines.push("there is a gap, so newer changes need a new snapshot".to_owned());
+        }
         if archive.is_limited_by_size {
             lines.push("the size limit shortens the period on this server".to_owned());
         }
