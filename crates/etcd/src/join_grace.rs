@@ -8,11 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_base::{clock, faults};
-use serde_json::Value;
-use tracing::Level;
-
-use crate::child::output::LogLine;
-use crate::log_line::parse_line;
+use serde_json::{Map, Value};
 
 /// How long the grace period lasts after the last step of a join.
 pub const JOIN_GRACE_TTL: Duration = Duration::from_secs(30);
@@ -79,23 +75,23 @@ pub fn is_active() -> bool {
 /// Checks whether a raw line of etcd's log reports that a member was added or promoted.
 pub(crate) fn reports_join(line: &str) -> bool {
     // Compare the message itself, because other fields may quote keys from clients.
-    JOIN_MESSAGES.iter().any(|message| line.contains(message) && parse_line(line).message == *message)
+    let has_message = |message: &str| serde_json::from_str::<Value>(line).is_ok_and(|entry| entry["msg"] == message);
+    JOIN_MESSAGES.iter().any(|message| line.contains(message) && has_message(message))
 }
 
-/// Checks whether a normal join can cause this warning. Errors and slow writes never count.
-pub(crate) fn explains(entry: &LogLine) -> bool {
-    let text = |name: &str| entry.fields.get(name).and_then(Value::as_str).unwrap_or_default();
+/// Checks whether a normal join can cause the warning with this `message` and these `fields`. Slow writes never count.
+pub(crate) fn explains(message: &str, fields: &Map<String, Value>) -> bool {
+    let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
 
-    entry.level == Level::WARN
-        && match entry.message.as_str() {
-            "apply request took too long" => text("prefix").starts_with("read-only"),
-            "request stats" => text("response type").ends_with("/Range"),
-            // A server that restarts its etcd abandons its handshakes. A rejected certificate has another error.
-            message if message.starts_with("rejected connection") => {
-                ["EOF", "connection reset by peer", "broken pipe"].iter().any(|end| text("error").ends_with(end))
-            }
-            message => EXPECTED_WARNINGS.iter().any(|expected| message.starts_with(expected)),
+    match message {
+        "apply request took too long" => text("prefix").starts_with("read-only"),
+        "request stats" => text("response type").ends_with("/Range"),
+        // A server that restarts its etcd abandons its handshakes. A rejected certificate has another error.
+        message if message.starts_with("rejected connection") => {
+            ["EOF", "connection reset by peer", "broken pipe"].iter().any(|end| text("error").ends_with(end))
         }
+        message => EXPECTED_WARNINGS.iter().any(|expected| message.starts_with(expected)),
+    }
 }
 
 #[cfg(test)]
@@ -111,9 +107,9 @@ mod tests {
             (r#"{"level":"warn","msg":"rejected connection on peer endpoint","error":"EOF"}"#, true),
             (r#"{"level":"warn","msg":"rejected connection on peer endpoint","error":"tls: bad certificate"}"#, false),
             (r#"{"level":"warn","msg":"slow fdatasync"}"#, false),
-            (r#"{"level":"error","msg":"failed to get version"}"#, false),
         ] {
-            assert_eq!(explains(&parse_line(line)), expected, "{line}");
+            let fields: Map<String, Value> = serde_json::from_str(line).unwrap();
+            assert_eq!(explains(fields["msg"].as_str().unwrap(), &fields), expected, "{line}");
         }
     }
 

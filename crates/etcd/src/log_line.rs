@@ -348,7 +348,7 @@ const HARMLESS_WARNINGS: [HarmlessWarning; 22] = [
 
 /// Checks whether a line is one of the warnings that healthy servers also log, at any time or during a join.
 pub(super) fn is_harmless(entry: &LogLine) -> bool {
-    if join_grace::explains(entry) && join_grace::is_active() {
+    if entry.level == Level::WARN && join_grace::explains(&entry.message, &entry.fields) && join_grace::is_active() {
         return true;
     }
 
