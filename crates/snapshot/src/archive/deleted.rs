@@ -92,7 +92,8 @@ pub struct DeletedKeys {
     pub gaps: Vec<HistoryGap>,
     /// The number of selected keys whose values are lost in a gap.
     pub lost: usize,
-    /// The selected key without a lease that was overwritten last.
+    /// The selected key without a lease that was overwritten last. A key whose whole name is the filter's prefix takes
+    /// precedence over longer keys.
     pub last_update: Option<(Vec<u8>, FoundChange)>,
     /// The result for [`SearchGoal::LastChange`].
     pub last_change: Option<FoundChange>,
@@ -281,7 +282,10 @@ impl DeletionSearch<'_> {
                 self.add_deletion(timeline, &change, time);
             } else if is_selected && change.record.is_put() {
                 let is_manual = is_in_period && change.lease == 0;
-                if is_manual && self.last_update.is_none() && change.version > 1 {
+                let is_named = |key: &[u8]| key == self.filter.prefix;
+                let is_preferred =
+                    self.last_update.as_ref().is_none_or(|(other, _)| is_named(change.record.key) && !is_named(other));
+                if is_manual && is_preferred && change.version > 1 {
                     self.last_update = Some((change.record.key.to_vec(), found()));
                 }
                 if is_manual && self.goal == SearchGoal::LastChange {

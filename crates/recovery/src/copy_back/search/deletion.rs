@@ -123,9 +123,9 @@ async fn nothing_found(
     let is_limited = filter.has_start() || has_end(filter);
     let keys = format!("{}{}", request.scope.describe(), if is_limited { " in that period" } else { "" });
     if let Some((key, change)) = &found.last_update {
+        let revert = request.revert_command(key, change);
         let key = shortened_key(key);
         let time = zoned_second(change.time.ms);
-        let revert = request.revert_command(change);
         return UndeleteRefusal::Overwritten { keys, key, time, revert }.into();
     }
 
@@ -362,9 +362,9 @@ pub fn plan(
     if wanted.keys.is_empty()
         && let Some((key, change)) = found.last_update.filter(is_later)
     {
+        let revert = request.revert_command(&key, &change);
         let key = shortened_key(&key);
         let time = zoned_second(change.time.ms);
-        let revert = request.revert_command(&change);
         notes.push(format!("{key} was overwritten at {time}. To put the previous value back: {revert}"));
     }
 

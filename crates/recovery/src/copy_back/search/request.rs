@@ -164,10 +164,14 @@ impl RepairRequest<'_> {
         self.command_for(self.verb, &format!("{more}{accept}"), &self.scope.prefix)
     }
 
-    /// Returns the command that undoes the revision of `change` for the selected keys.
-    pub(super) fn revert_command(&self, change: &FoundChange) -> String {
+    /// Returns the command that undoes the revision of `change` for the selected keys, or only for `key` if the operator
+    /// has given its whole name.
+    pub(super) fn revert_command(&self, key: &[u8], change: &FoundChange) -> String {
         let ArchivePoint { timeline, revision } = &change.point;
         let flags = format!(" --to={}:{timeline} --until={revision}:{timeline}", revision - 1);
+        if key == self.scope.prefix {
+            return self.command_matching("revert", &flags, key, KeyMatch::Key);
+        }
         self.command_for("revert", &flags, &self.scope.prefix)
     }
 
