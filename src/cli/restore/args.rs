@@ -15,7 +15,8 @@ use crate::cli::output::{OutputFormat, Verbosity};
 /// Going back discards all later writes. If only some keys are wrong, use `quorate undelete` or `quorate revert`.
 ///
 /// On a new machine, name the bucket's folder, and pass the token with --token-file. The command then also writes the
-/// configuration. For a store other than AWS, add --s3-endpoint. If the server is stopped and gets its settings from flags, pass the same flags here.
+/// configuration. For a store other than AWS, add --s3-endpoint. If the server is stopped and gets its settings from
+/// flags, pass the same flags here.
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = "\
 Examples:

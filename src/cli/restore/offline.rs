@@ -96,7 +96,9 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     // A rehearsal reads the bucket, but must never be recorded there.
     report.notes.retain(|note| !context.args.copy || note != UNRECORDED_WARNING);
     let unexpected: Vec<String> = report.silent.iter().filter(|node| !plan.excluded.contains(node)).cloned().collect();
-    if !unexpected.is_empty() && matches!(method, RestoreMethod::Reset | RestoreMethod::Offline) {
+    // The plan of a new machine has its own note about the servers that the backup names.
+    let is_member = context.found.situation.has_peers;
+    if is_member && !unexpected.is_empty() && matches!(method, RestoreMethod::Reset | RestoreMethod::Offline) {
         report.notes.push(silent_servers(&unexpected, UNDO_ADVICE));
     }
     interrupt::set_message("");

@@ -157,7 +157,8 @@ pub(super) fn check(bundle: &CaBundle, config: &Config) -> Result<(), AdoptionRe
 /// Warns about the access that others get, or keep, through the CAs.
 pub(super) fn warnings(bundle: &CaBundle) -> Vec<AdoptionWarning> {
     let warning = |access: String| {
-        let message = format!("{access}. To end that, run `quorate certificate rotate-ca` after the last host");
+        let message =
+            format!("{access}. To end that, adopt the last host, and then run: quorate certificate rotate-ca");
         AdoptionWarning::new(WarningKind::AccessGained, message)
     };
     trust_report::import_warnings(bundle).into_iter().map(warning).collect()
