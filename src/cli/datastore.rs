@@ -113,6 +113,7 @@ struct MigrateArgs {
 }
 
 pub(super) fn run(global: &RawOptions, args: &DatastoreArgs) -> Result<AppExitCode, AppError> {
+    output::Verbosity::FULL.apply();
     let Verb::Migrate(args) = &args.verb;
     let given = args.options.merged_over(global);
     let LoadedConfig { config, mut warnings, .. } = quorate_config::load(&given, &HostFacts::observe());

@@ -96,6 +96,9 @@ pub(super) struct Verbosity {
 }
 
 impl Verbosity {
+    /// The setting of a command that has no such flag, and always shows the details.
+    pub(super) const FULL: Self = Self { verbose: true };
+
     /// Makes [`is_verbose`] follow the flag from now on.
     pub(super) fn apply(self) {
         VERBOSE.store(self.verbose, Ordering::Relaxed);

@@ -45,7 +45,8 @@ pub(super) fn print_report(
         });
         output::print_stderr(&format!("{line}\n"));
     } else {
-        output::print_stderr(&text);
+        // Set the report apart from the steps in the log.
+        output::print_stderr(&if output::is_verbose() { format!("\n{text}") } else { text });
     }
 
     Ok(AppExitCode::Done)

@@ -217,7 +217,7 @@ fn the_advice_after_data_loss_names_the_newest_data() {
     delete_dir(node.etcd_dir());
     node.run_server().fails(ErrorCode::DataLost, &[" @latest"]);
     assert!(node.quorate(&["doctor"]).out.contains(" @latest"));
-    let planned = node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=latest", "--dry-run"]);
+    let planned = node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=latest", "--dry-run", "-v"]);
     let plan = planned.succeeds().split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(plan.contains("1 revision after") && plan.contains("@latest") && plan.contains(&current), "{plan}");
 }
@@ -270,7 +270,7 @@ fn a_rehearsal_never_replaces_its_original() {
     replacement = replacement.config(&format!("{}token: {TOKEN}\n", uploading_config(&store)));
     replacement.quorate(&abandon[..3]).fails(ErrorCode::Usage, &["--yes"]);
     replacement.quorate(&abandon).succeeds();
-    let restored = restore(&replacement, "@latest");
+    let restored = replacement.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=@latest", "-v"]);
     restored.succeeds();
     assert!(restored.err.contains(&original), "{}", restored.err);
     replacement.start_ready();

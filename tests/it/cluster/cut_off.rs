@@ -86,9 +86,10 @@ fn a_reset_never_takes_the_cluster_over_from_others_that_had_a_quorum() {
     cluster[0].stop();
     // Without the network its clock goes wrong, and nothing corrects it before the network is back.
     cluster[0].take_clock(AHEAD);
-    for args in [&["--cluster-reset", "--dry-run"][..], &["--cluster-reset"]] {
+    for (args, advice) in [(&["--cluster-reset", "--dry-run"][..], "partition"), (&["--cluster-reset"], "--undo-reset")]
+    {
         let said = said(&cluster[0].run_server_with(args));
-        assert!(said.contains("node2 and node3 did not respond") && said.contains("--undo-reset"), "{said}");
+        assert!(said.contains("node2 and node3 did not respond") && said.contains(advice), "{said}");
     }
     cluster[0].start_ready();
     cluster[0].etcdctl(&["put", "alone", "1"]);

@@ -579,7 +579,7 @@ fn an_undo_in_a_cluster_ends_with_one_cluster_of_that_data() {
     let shown = cluster[0].quorate(&["status", "-v"]).out.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(shown.contains("--undo-reset=etcd-old-") && shown.contains("&& quorate server"), "{shown}");
     cluster.stop();
-    let planned = cluster[0].run_server_with(&["--undo-reset", "--dry-run"]);
+    let planned = cluster[0].run_server_with(&["--undo-reset", "--dry-run", "--verbose"]);
     assert!(planned.succeeds().contains("3 before, 3 after"), "{}", planned.out);
     let undone = cluster[0].run_server_with(&["--undo-reset"]);
     undone.succeeds();

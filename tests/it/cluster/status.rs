@@ -72,7 +72,7 @@ mod cases {
         cluster[0].start_ready();
         // Nothing else than before for a single server.
         let ran = cluster[0].quorate(&["status"]);
-        assert!(ran.code == Some(0) && !ran.out.contains("servers"), "{ran:?}");
+        assert!(ran.code == Some(0) && !ran.out.contains("\nservers"), "{ran:?}");
         let status = cluster[0].status_json();
         assert_eq!((&status["size"]["voters"], &status["failures_tolerated"]), (&1.into(), &0.into()));
         assert_eq!(row(&status, "node1")["role"], "leader");

@@ -118,7 +118,7 @@ fn without_encryption_an_unsigned_snapshot_causes_a_warning_unless_signatures_ar
     assert!(ran.succeeds() == "planted\n" && ran.err.contains("not signed"), "{ran:?}");
     assert_eq!(get(&format!("--token={PASSWORD} --require-signature")).succeeds().trim(), SECRET_VALUE);
     get("--require-signature").fails(ErrorCode::NoGoodSnapshot, &[&real]);
-    restore(&node, "latest", &["--etcd-snapshot-require-signature", "--dry-run"]).exits(0, &[&real]);
+    restore(&node, "latest", &["--etcd-snapshot-require-signature", "--dry-run", "-v"]).exits(0, &[&real]);
     restore(&node, "on-demand-node-4000000000", &["--etcd-snapshot-require-signature"]).succeeds();
     // Snapshots whose signature cannot be checked still keep a server from starting an empty cluster.
     machine.run_server_with(&["--etcd-snapshot-require-signature"]).fails(ErrorCode::SnapshotsExist, &[]);

@@ -31,15 +31,6 @@ fn bad_writes_are_reverted_and_the_revert_is_undone() {
     node.etcdctl(&["del", "/app/expired"]);
 
     node.quorate(&["undelete", "/app/a"]).fails(ErrorCode::KeyNotFound, &["quorate revert"]);
-
-    // The advice is about the named key, although a longer key was overwritten later.
-    let overwritten = ["old", "new"].map(|value| put(&node, "/named", value))[1];
-    for value in ["old", "new"] {
-        put(&node, "/named2", value);
-    }
-    let until = format!("--until={overwritten}:");
-    node.quorate(&["undelete", "/named"]).fails(ErrorCode::KeyNotFound, &["--exact /named", &until]);
-
     node.quorate(&["revert", "/app/", "--yes"]).fails(ErrorCode::Usage, &["--to"]);
     node.quorate(&["revert", "--prefix=", "--to", &good, "--yes"]).fails(ErrorCode::Usage, &[]);
     node.quorate(&["revert", "/app/*", "--to", &good]).fails(ErrorCode::KeyNotFound, &["wildcard"]);
@@ -145,5 +136,13 @@ fn undo_keeps_what_other_clients_wrote_during_the_revert() {
     let values = ["a", "b", "new", "gone", "surplus"].map(|key| value(&node, &format!("/app/{key}")));
     assert_eq!(values, ["later", "", "later", "", "bad"]);
     node.quorate(&["revert", "/app/", "--to", &good, "--except=/app/s", "--yes"]).fails(ErrorCode::KeyNotFound, &[]);
+
+    // The advice is about the named key, although a longer key was overwritten later.
+    let overwritten = ["old", "new"].map(|value| put(&node, "/named", value))[1];
+    for value in ["old", "new"] {
+        put(&node, "/named2", value);
+    }
+    let until = format!("--until={overwritten}:");
+    node.quorate(&["undelete", "/named"]).fails(ErrorCode::KeyNotFound, &["--exact /named", &until]);
     node.stop();
 }

@@ -52,7 +52,7 @@ fn files_that_are_no_good_snapshot_change_nothing() {
     let prepared = prepared();
     let good = &prepared.good;
     let dir = prepared.node.dir.path();
-    prepared.refused(&dir.join("not/there"), ErrorCode::SnapshotNotFound, &["not/there"]);
+    prepared.refused(&dir.join("not/there"), ErrorCode::SnapshotNotFound, &["there", "/not"]);
     prepared.refused(Path::new("no-such-name"), ErrorCode::SnapshotNotFound, &["no-such-name", "etcd-snapshot ls"]);
     prepared.refused(dir, ErrorCode::ReadFailed, &["regular file"]);
     prepared.refused(&prepared.file("empty", b""), ErrorCode::SnapshotUnhashed, &["/empty"]);

@@ -13,7 +13,7 @@ fn is_cancelled_while_checking(node: &mut Node, args: &[&str], signal: Signal) {
     // A check that continues after the signal is killed, which changes the exit code.
     node.env = vec![("FAILPOINTS".into(), format!("restore::check=1*{}->4*off->return(kill)", hold.action()))];
     let mut command = node.server_command();
-    command.args(args);
+    command.args(args).arg("--verbose");
     node.start_command(command);
     node.wait_event("reset-checking", &[]);
     hold.wait_reached();

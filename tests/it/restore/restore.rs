@@ -32,7 +32,7 @@ mod cases {
         restore(&node, &name, &[]).fails(ErrorCode::DataDirInUse, &[&node.launcher_pid().to_string()]);
         node.stop();
         let etcd_before = crate::restore::everything(&node.etcd_dir());
-        let ran = restore(&node, &name, &["--cluster-reset-bump-revision=1000000000"]);
+        let ran = restore(&node, &name, &["--cluster-reset-bump-revision=1000000000", "--verbose"]);
         restored(&ran);
         // Above the revision in use; the gate writes and deletes a key.
         let words: Vec<&str> = ran.err.split([' ', '\n', '.', ',', ')']).collect();
@@ -318,9 +318,9 @@ fn a_dry_run_says_it_all_and_touches_nothing() {
         .fails(ErrorCode::DataDirInUse, &[&node.launcher_pid().to_string()]);
     node.stop();
     let before = crate::restore::everything(&node.data_dir);
-    let ran = restore(&node, &name, &["--dry-run", "--cluster-reset-bump-revision=1000000000"]);
-    let (revision, raised) = (format!(" {}, ", first + 1), format!(" {}\n", first + 1_000_000_001));
-    for fact in ["keys ", " 1\n", &revision, &raised, "etcd-old-"] {
+    let ran = restore(&node, &name, &["--dry-run", "--cluster-reset-bump-revision=1000000000", "--verbose"]);
+    let (revision, raised) = (format!(" {}, ", first + 1), format!(" {}.", first + 1_000_000_001));
+    for fact in ["key,", &revision, &raised, "etcd-old-"] {
         assert!(ran.succeeds().contains(fact), "{fact}: {ran:?}");
     }
     assert!(node.run_server_with(&["--cluster-reset", "--dry-run", "-v"]).succeeds().contains("revision  "));
@@ -353,7 +353,7 @@ fn the_pre_restore_snapshot_is_omitted_on_request_and_reported_if_missing() {
         found.filter(|entry| entry.file_name().to_string_lossy().starts_with("pre-restore-")).count()
     };
     fs::write(node.config_path(), "server: https://10.0.0.5:9345\n").unwrap();
-    let ran = restore(&node, &name, &["--no-pre-restore-snapshot"]);
+    let ran = restore(&node, &name, &["--no-pre-restore-snapshot", "--verbose"]);
     restored(&ran);
     assert_eq!(lines_of(&ran.err, "server-ignored").len(), 1, "{}", ran.err);
     assert_eq!(nets(&node), 0);

@@ -17,7 +17,7 @@ fn the_one_in_the_bucket_is_restored_also_by_a_new_server() {
     let config = |node: &str| format!("{of_bucket}token: a-token-of-this-test\nnode-name: {node}\n");
     let restore = |node: &Node| {
         let ran = node.quorate(&["etcd", "snapshot-restore", "--name", "nightly", "--s3", "--yes"]);
-        assert!(ran.succeeds().contains("restored s3://"), "{ran:?}");
+        assert!(ran.succeeds().contains("Restored") && ran.err.contains("s3://"), "{ran:?}");
         assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "bucket\n");
     };
     let mut old = Node::new(&Etcd::usual()).config(&config("old")).arg("--node-name=old");

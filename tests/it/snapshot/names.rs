@@ -104,7 +104,7 @@ fn the_newest_good_one_is_restored_by_its_base_name() {
     assert!(node.retire().is_empty());
     let ran = restore("before-upgrade", &["--dry-run"]);
     assert!(ran.succeeds().contains(&name_of(&first)), "{ran:?}");
-    let ran = restore("before-upgrade", &[]);
+    let ran = restore("before-upgrade", &["--verbose"]);
     ran.succeeds();
     assert!(ran.err.contains(&name_of(&first)) && ran.err.contains(&format!("revision {}", start + 1)), "{}", ran.err);
     // Without the flag, this is a server that has served the restored data, but has not written its timeline record.

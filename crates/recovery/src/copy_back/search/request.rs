@@ -164,8 +164,8 @@ impl RepairRequest<'_> {
         self.command_for(self.verb, &format!("{more}{accept}"), &self.scope.prefix)
     }
 
-    /// Returns the command that undoes the revision of `change` for the selected keys, or only for `key` if the operator
-    /// has given its whole name.
+    /// Returns the command that undoes the revision of `change` for the selected keys, or only for `key` if the
+    /// operator has given its whole name.
     pub(super) fn revert_command(&self, key: &[u8], change: &FoundChange) -> String {
         let ArchivePoint { timeline, revision } = &change.point;
         let flags = format!(" --to={}:{timeline} --until={revision}:{timeline}", revision - 1);
