@@ -211,7 +211,7 @@ fn plain_etcd_script(number: usize) -> String {
 fn start_cluster(site: &Site, store: &Store) -> [Host; 3] {
     let s3_config = format!(
         "etcd-s3: true\netcd-s3-endpoint: {S3_HOST}:9000\netcd-s3-bucket: backups\netcd-s3-folder: prod\n\
-         etcd-s3-config-file: /etc/quorate/s3.yaml\netcd-archive-interval: 2s\n"
+         etcd-s3-config-file: /etc/quorate/s3.yaml\netcd-s3-archive: true\netcd-archive-interval: 2s\n"
     );
     let nodes = [1, 2, 3].map(|number| {
         let mut node = site.boot(number);
