@@ -43,6 +43,25 @@ const MAX_SINGLE_READ_BYTES: u64 = 24 << 20;
 const MAX_LISTED_SEGMENTS: usize = 2_000_000;
 /// A catalog begins with at least this many of the newest local segments of each timeline.
 const MIN_RECENT_SEGMENTS: usize = 1000;
+
+/// The file names of the local segments that a listing has left out. They are kept, because reading a directory with a
+/// week of segments takes longer than the rest of a lookup.
+#[derive(Clone, Debug)]
+pub(crate) struct OlderSegments {
+    timeline: Timeline,
+    /// The segments end before this revision.
+    pub until: i64,
+    /// The last revision and the name of each file.
+    files: Arc<[(i64, String)]>,
+}
+
+impl OlderSegments {
+    /// Returns the names of the segments that end at or after `revision`, in any order.
+    pub(crate) fn names_from(&self, revision: i64) -> impl Iterator<Item = SegmentName> {
+        let files = self.files.iter().filter(move |(last, _)| *last >= revision);
+        files.filter_map(|(_, file)| SegmentName::parse_file(&self.timeline, file))
+    }
+}
 /// Encryption adds 16 bytes to every 64 KiB, and a header.
 const MAX_FILE_BYTES: u64 = MAX_SEGMENT_BYTES as u64 + (1 << 20);
 
@@ -105,17 +124,17 @@ impl LocalArchive {
     fn list_unchecked(&self) -> Result<UncheckedListing, WriteError> {
         let mut listing = self.find_snapshots()?;
         for (timeline, _) in self.timeline_dirs()? {
-            listing.segments.extend(self.segments_where(&timeline, |_| true)?);
+            listing.segments.extend(self.segments(&timeline)?);
         }
         self.learn_keys(&listing);
         Ok(listing)
     }
 
     /// Lists the snapshots, and of a long timeline only the segments that end at or after its newest base. Also returns
-    /// the revision at which the listing of each such timeline begins.
-    pub(crate) fn list_recent(&self) -> Result<(UncheckedListing, BTreeMap<Timeline, i64>), WriteError> {
+    /// the names of the other segments of each such timeline.
+    pub(crate) fn list_recent(&self) -> Result<(UncheckedListing, BTreeMap<Timeline, OlderSegments>), WriteError> {
         let mut listing = self.find_snapshots()?;
-        let mut starts = BTreeMap::new();
+        let mut older = BTreeMap::new();
         for (timeline, _) in self.timeline_dirs()? {
             let mut files = self.segment_files(&timeline)?;
 
@@ -125,8 +144,8 @@ impl LocalArchive {
                 && let Some(at) = files.len().checked_sub(MIN_RECENT_SEGMENTS)
             {
                 let start = base.min(files.select_nth_unstable_by_key(at, |(last, _)| *last).1.0);
-                files.retain(|(last, _)| *last >= start);
-                starts.insert(timeline.clone(), start);
+                let files = files.extract_if(.., |(last, _)| *last < start).collect();
+                older.insert(timeline.clone(), OlderSegments { timeline: timeline.clone(), until: start, files });
             }
 
             listing.segments.extend(
@@ -134,7 +153,7 @@ impl LocalArchive {
             );
         }
         self.learn_keys(&listing);
-        Ok((listing, starts))
+        Ok((listing, older))
     }
 
     /// Returns the files of `timeline` that may be segments, each with its last revision.
@@ -154,28 +173,17 @@ impl LocalArchive {
         Ok(files)
     }
 
-    fn stat_segment(&self, name: SegmentName) -> Option<StoredSegment> {
+    /// Adds the size to the name of a segment. Returns `None` if the segment has been deleted.
+    pub(crate) fn stat_segment(&self, name: SegmentName) -> Option<StoredSegment> {
         let size = self.segment_path(&name).symlink_metadata().ok()?.len();
         Some(StoredSegment { name, size, is_local: true })
     }
 
-    /// Returns the names of the segments of `timeline`, in any order.
-    pub(crate) fn segment_names(
-        &self,
-        timeline: &Timeline,
-    ) -> Result<impl Iterator<Item = SegmentName> + use<>, WriteError> {
+    /// Returns the segments of `timeline`, in any order.
+    fn segments(&self, timeline: &Timeline) -> Result<Vec<StoredSegment>, WriteError> {
         let files = self.segment_files(timeline)?;
-        let timeline = timeline.clone();
-        Ok(files.into_iter().filter_map(move |(_, file)| SegmentName::parse_file(&timeline, &file)))
-    }
-
-    /// Returns the segments of `timeline` that `is_wanted` accepts, in any order.
-    pub(crate) fn segments_where(
-        &self,
-        timeline: &Timeline,
-        is_wanted: impl FnMut(&SegmentName) -> bool,
-    ) -> Result<Vec<StoredSegment>, WriteError> {
-        Ok(self.segment_names(timeline)?.filter(is_wanted).filter_map(|name| self.stat_segment(name)).collect())
+        let names = files.into_iter().filter_map(|(_, file)| SegmentName::parse_file(timeline, &file));
+        Ok(names.filter_map(|name| self.stat_segment(name)).collect())
     }
 
     /// Lists only the snapshots, which is much faster than listing the segments as well.

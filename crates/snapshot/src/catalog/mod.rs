@@ -66,7 +66,7 @@ use records::RecordFile;
 use stores::{BucketFiles, LocalFiles};
 
 use crate::archive::listing::{FoundSnapshot, IgnoredFile, KnownFiles, SegmentCheck, is_usable, lineage_of};
-use crate::archive::store::{BucketArchive, LocalArchive};
+use crate::archive::store::{BucketArchive, LocalArchive, OlderSegments};
 use crate::doubt;
 use crate::list::ListedSnapshot;
 use crate::manifest::Manifest;
@@ -127,6 +127,8 @@ pub struct Catalog {
     listed: BTreeMap<Timeline, Vec<RangeInclusive<i64>>>,
     /// The revisions for which the local segments are in `facts`, for each timeline that was only listed in part.
     listed_locally: BTreeMap<Timeline, Vec<RangeInclusive<i64>>>,
+    /// The local segments that the first listing has left out.
+    older_locally: BTreeMap<Timeline, OlderSegments>,
     /// The points after which the local files of a timeline do not count, because another writer has continued it.
     local_ends: Vec<ArchivePoint>,
     /// An outline of the bucket's segments that have been listed, but are no longer in `facts`.
@@ -207,7 +209,7 @@ impl Catalog {
         token: Option<Secret>,
         data: &DataDir,
     ) -> Self {
-        let LocalFiles { mut listing, starts, records: local_records, own_marks, mut directories } = local;
+        let LocalFiles { mut listing, older, records: local_records, own_marks, mut directories } = local;
         let (remote, bucket) = remote.unzip();
         let BucketFiles { listing: there, records: bucket_records, mut objects, cold, listed } =
             remote.unwrap_or_default();
@@ -271,7 +273,8 @@ impl Catalog {
             cold,
             ignored_bases: ArchiveIndex { segments: Vec::new(), bases: listing.ignored.bases },
             listed,
-            listed_locally: starts.into_iter().map(|(timeline, start)| (timeline, vec![start..=END])).collect(),
+            listed_locally: older.iter().map(|(timeline, older)| (timeline.clone(), vec![older.until..=END])).collect(),
+            older_locally: older,
             local_ends,
             passed: Vec::new(),
             check,

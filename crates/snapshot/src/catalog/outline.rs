@@ -11,6 +11,7 @@ use quorate_base::durable::{self, PRIVATE_DIR_MODE, PRIVATE_FILE_MODE};
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_plan::archive::index::{ArchiveIndex, StoredSegment};
+use quorate_plan::archive::intervals::END;
 use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::outline::add_to_outline;
 use quorate_plan::archive::retention::{ArchiveLimits, prune};
@@ -99,17 +100,15 @@ impl Catalog {
         timeline: &Timeline,
         effort: OutlineEffort,
     ) -> Result<Vec<StoredSegment>, AppError> {
-        let Some(is_unlisted) = self.unlisted_locally(timeline) else { return Ok(Vec::new()) };
+        let Some(find_names) = self.unlisted_locally(timeline, 0..=END) else { return Ok(Vec::new()) };
         let local = self.local.clone();
-        let timeline = timeline.clone();
         let mut check = self.check.clone();
 
         blocking(move || {
-            let mut segments = if effort == OutlineEffort::Exact {
-                local.segments_where(&timeline, is_unlisted)?
-            } else {
-                let names = local.segment_names(&timeline)?.filter(is_unlisted);
-                names.map(|name| StoredSegment { name, size: 0, is_local: true }).collect()
+            let names = find_names().into_iter();
+            let mut segments: Vec<StoredSegment> = match effort {
+                OutlineEffort::Exact => names.filter_map(|name| local.stat_segment(name)).collect(),
+                OutlineEffort::Quick => names.map(|name| StoredSegment { name, size: 0, is_local: true }).collect(),
             };
             segments.sort_unstable_by_key(|segment| segment.name.last);
 

@@ -43,27 +43,34 @@ impl Catalog {
         self.list_bucket_range(timeline, wanted).await
     }
 
-    /// Returns a filter for the local segments of `timeline` that count, but have not been listed. Returns `None` if
-    /// the whole timeline was listed at once.
-    pub(super) fn unlisted_locally(&self, timeline: &Timeline) -> Option<impl Fn(&SegmentName) -> bool + Send + use<>> {
+    /// Returns a function that finds the local segments of `timeline` that count, have any of the revisions in
+    /// `wanted`, and have not been listed. Returns `None` if the whole timeline was listed at once.
+    pub(super) fn unlisted_locally(
+        &self,
+        timeline: &Timeline,
+        wanted: RangeInclusive<i64>,
+    ) -> Option<impl FnOnce() -> Vec<SegmentName> + Send + use<>> {
+        let older = self.older_locally.get(timeline)?.clone();
         let listed = self.listed_locally.get(timeline)?.clone();
         let ends = self.local_ends.iter().filter(|end| end.timeline == *timeline);
         let end = ends.map(|end| end.revision).min().unwrap_or(i64::MAX);
-        Some(move |name: &SegmentName| name.last <= end && !listed.iter().any(|range| overlaps(name, range)))
+
+        Some(move || {
+            let names = older.names_from(*wanted.start()).filter(|name| name.last <= end && overlaps(name, &wanted));
+            names.filter(|name| !listed.iter().any(|range| overlaps(name, range))).collect()
+        })
     }
 
     async fn list_local_range(&mut self, timeline: &Timeline, wanted: &RangeInclusive<i64>) -> Result<(), AppError> {
-        let Some(is_unlisted) = self.unlisted_locally(timeline) else { return Ok(()) };
+        let Some(find_names) = self.unlisted_locally(timeline, wanted.clone()) else { return Ok(()) };
         let listed = self.listed_locally.entry(timeline.clone()).or_default();
         if unlisted(wanted, listed).is_empty() {
             return Ok(());
         }
 
         let local = self.local.clone();
-        let of = timeline.clone();
-        let range = wanted.clone();
         let found =
-            blocking(move || local.segments_where(&of, |name| overlaps(name, &range) && is_unlisted(name))).await??;
+            blocking(move || find_names().into_iter().filter_map(|name| local.stat_segment(name)).collect()).await?;
         listed.push(wanted.clone());
         self.add_segments(found)
     }

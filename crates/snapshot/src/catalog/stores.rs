@@ -17,7 +17,7 @@ use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::doubt::DoubtMark;
 
 use crate::archive::listing::{KnownFiles, UncheckedListing};
-use crate::archive::store::{BucketArchive, LocalArchive, check_segment_count};
+use crate::archive::store::{BucketArchive, LocalArchive, OlderSegments, check_segment_count};
 use crate::catalog::records::{self, RecordFile};
 use crate::list;
 use crate::store::s3::listing::{self, BucketSnapshot};
@@ -31,8 +31,8 @@ const MAX_BASELESS_SEGMENTS: usize = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct LocalFiles {
     pub listing: UncheckedListing,
-    /// The revision at which `listing` begins, for each timeline that it only has the newest segments of.
-    pub starts: BTreeMap<Timeline, i64>,
+    /// The other segments of each timeline that `listing` only has the newest segments of.
+    pub older: BTreeMap<Timeline, OlderSegments>,
     pub records: Vec<RecordFile>,
     /// The marks in the data directory, whose records may not have been written yet.
     pub own_marks: Vec<DoubtMark>,
@@ -45,7 +45,7 @@ pub(super) fn list_local(dirs: &[PathBuf], data: &DataDir) -> Result<LocalFiles,
     let mut files = LocalFiles { own_marks: agreement_file::load(data).marks, ..LocalFiles::default() };
     for dir in dirs {
         let snapshots = if files.directories.is_empty() {
-            (files.listing, files.starts) = LocalArchive(dir.clone()).list_recent()?;
+            (files.listing, files.older) = LocalArchive(dir.clone()).list_recent()?;
             let ordinary = files.listing.snapshots.iter().filter(|found| !found.is_archive_base);
             ordinary.map(|found| found.listed.clone()).collect()
         } else {
