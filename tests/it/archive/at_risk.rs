@@ -203,3 +203,23 @@ fn joining_and_restored_servers_inherit_the_default_of_a_new_cluster() {
     assert!(revision(&node) > last);
     node.stop();
 }
+
+/// Regression test. If a joining server stored the record first, it only ever uploaded snapshots.
+#[test]
+fn founder_adds_the_default_to_a_record_that_lacks_it() {
+    let store = Store::start();
+    let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| node.config(&store.config()));
+    cluster[0].start_ready();
+    cluster[0].wait_event("bootstrap-stored", &[]);
+
+    let listed = cluster[0].etcdctl(&["get", "/quorate/bootstrap/", "--prefix"]);
+    let (key, value) = listed.split_once('\n').unwrap();
+    let mut record: serde_json::Value = serde_json::from_str(value).unwrap();
+    assert_eq!(record.as_object_mut().unwrap().remove("uploads_archive"), Some(true.into()));
+    put(&cluster[0], key, &record.to_string());
+
+    cluster[0].stop();
+    cluster.start_in_order();
+    eventually("the default", || (cluster[1].status_json()["at_risk"]["uploads"] == "changes").then_some(()));
+    cluster.stop();
+}

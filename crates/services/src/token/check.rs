@@ -92,7 +92,7 @@ pub(super) async fn reconcile(
             return Err(TokenError::Outdated { generation, why: None });
         }
 
-        let (record, is_new) = match &action {
+        let (mut record, is_new) = match &action {
             BootstrapAction::OutdatedCas => return Err(TokenError::OutdatedCas),
             BootstrapAction::Replace { generation } => {
                 let record = seal_new_record(&service.context, &trust, *generation).await?;
@@ -109,8 +109,17 @@ pub(super) async fn reconcile(
         // because it fails if the keys have changed.
         let is_fenced = state.pending.is_some();
         let is_cleaned = listing.count != 1 && !matches!(action, BootstrapAction::Outdated { .. });
-        if is_new || is_fenced || is_cleaned {
-            let value = (is_new || is_fenced).then(|| record.encode()).transpose()?;
+
+        // A server that has joined before the founder stored its record does not know the default, and may have stored
+        // the record first.
+        let lacks_default = matches!(action, BootstrapAction::Keep { .. })
+            && !record.uploads_archive
+            && *service.context.uploads_by_default.borrow() == Some(true);
+        record.uploads_archive |= lacks_default;
+
+        let is_rewritten = is_new || is_fenced || lacks_default;
+        if is_rewritten || is_cleaned {
+            let value = is_rewritten.then(|| record.encode()).transpose()?;
             let key = record_key(&record.seal.id());
             if !client.keep_one_key(BOOTSTRAP_KEY_PREFIX, &key, value.as_deref(), listing.revision).await? {
                 pause_before_retry().await;
