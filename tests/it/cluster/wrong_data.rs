@@ -227,7 +227,9 @@ fn corrupt_uploader_takes_its_backups_with_it() {
 
     // A compaction proves that the first snapshot is right. It needs a key, because a recovery falls back to it if one
     // segment has both the last agreed write and the next write.
-    put(&cluster[victim], "/app/first", "1");
+    // The snapshot is only a base for the later segments if the archive has resumed after the founder's restart.
+    wait_until_uploaded(&cluster[victim]);
+    eventually("the victim's timeline", || cluster[victim].status_json()["archive"]["timeline"].as_str().map(drop));
     let proven = save(&cluster[victim], "proven");
     std::thread::sleep(std::time::Duration::from_secs(2));
     let agreed = put(&cluster[healthy], "/app/early", "1");

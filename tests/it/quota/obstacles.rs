@@ -22,11 +22,13 @@ fn during_snapshot(node: &Node, act: impl FnOnce()) {
     act();
 }
 
+fn is_postponed(node: &Node, reason: &str, on: &Node) -> bool {
+    let postponed = &node.status_json()["space"]["postponed"];
+    postponed["reason"] == reason && postponed["node"] == on.name
+}
+
 fn wait_postponed(node: &Node, reason: &str, on: &Node) {
-    eventually(reason, || {
-        let postponed = &node.status_json()["space"]["postponed"];
-        (postponed["reason"] == reason && postponed["node"] == on.name).then_some(())
-    });
+    eventually(reason, || is_postponed(node, reason, on).then_some(()));
 }
 
 mod cases {
@@ -64,7 +66,10 @@ fn compaction_waits_for_a_snapshot_on_another_member() {
     }
     during_snapshot(follower, || {
         leader.quorate(&["maintenance", "off"]).succeeds();
-        wait_postponed(leader, "open-snapshot", follower);
+        // Only the leader compacts at this size, and the leadership may have moved.
+        eventually("a postponed compaction", || {
+            cluster.nodes().iter().find(|node| is_postponed(node, "open-snapshot", follower))
+        });
         leader.etcdctl(&["get", "--rev=1", "any"]);
     });
     eventually("the compaction", || {
