@@ -8,10 +8,11 @@ use quorate_api::endpoint::{Get, Stream};
 use quorate_base::datadir::startup_status::StartupStatus;
 use quorate_base::datadir::{DataDir, startup_status};
 use quorate_base::error::{
-    AdvisedAction, AppError, AppExitCode, Diagnostic, ErrorCode, diagnostic, verbatim, with_given_flags,
+    AdvisedAction, AppError, AppExitCode, Diagnostic, ErrorCode, ErrorReport, diagnostic, verbatim, with_given_flags,
 };
 use quorate_base::text::escape_control;
 use quorate_config::Config;
+use quorate_etcd::cluster::last_refusal;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -88,27 +89,15 @@ impl Diagnostic for EtcdNotStarted {
 
 /// Adds details to a "not running" error. Even without a control socket, a launcher may be waiting to start etcd, or
 /// may have recorded why it stopped.
-fn explain_not_running(target: &ControlTarget, error: ControlError) -> AppError {
-    let ControlTarget::Local(data) = target else { return error.into() };
-    match &error {
-        ControlError::NotRunning(_) => match startup_status::read(data.root()) {
-            Some(state) => EtcdNotStarted(state).into(),
-            None => match quorate_etcd::cluster::last_refusal::read(data) {
-                Some(refusal) => {
-                    let because = vec![format!("the server exited with {}: {}", refusal.code.name(), refusal.message)];
-                    quorate_base::error::ErrorReport {
-                        because,
-                        next: refusal.next,
-                        actions: refusal.actions,
-                        ..quorate_base::error::ErrorReport::of(&error)
-                    }
-                    .into()
-                }
-                None => error.into(),
-            },
-        },
-        _ => error.into(),
+pub(super) fn explain_not_running(failure: AppError) -> AppError {
+    let Some(ControlError::NotRunning(root)) = failure.downcast_ref() else { return failure };
+    if let Some(state) = startup_status::read(root) {
+        return EtcdNotStarted(state).into();
     }
+
+    let Some(refusal) = last_refusal::read(&DataDir::new(root)) else { return failure };
+    let because = vec![format!("the server exited with {}: {}", refusal.code.name(), refusal.message)];
+    ErrorReport { because, next: refusal.next, actions: refusal.actions, ..failure.to_report() }.into()
 }
 
 /// Sends a `GET` request, and parses the JSON response.
@@ -117,7 +106,7 @@ pub(super) fn get_json<T: DeserializeOwned>(
     endpoint: Get<T>,
     timeout: Duration,
 ) -> Result<T, AppError> {
-    block_on(target.get(endpoint, timeout))?.map_err(|error| explain_not_running(target, error))
+    block_on(target.get(endpoint, timeout))?.map_err(|error| explain_not_running(error.into()))
 }
 
 /// Sends a request that may change something, and waits for the result. `progress` receives the current step, the bytes
@@ -132,7 +121,7 @@ pub(super) fn call_server<R: Serialize, T: DeserializeOwned + Send>(
     match interrupt::during_request(look, || block_on(target.stream(endpoint, request, STALL_TIMEOUT, progress)))? {
         Ok(result) => Ok(result),
         Err(ControlError::OutcomeUnknown(source)) => Err(OutcomeUnknown { look, source }.into()),
-        Err(error) => Err(explain_not_running(target, error)),
+        Err(error) => Err(explain_not_running(error.into())),
     }
 }
 

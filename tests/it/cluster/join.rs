@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_base::error::ErrorCode;
+
 use crate::kit::{Access, Cluster, Etcd, Node, Writer, delete_dir, eventually};
 
 crate::matrix!(founders_begin_one_cluster_at_once: v3_4);
@@ -240,6 +242,9 @@ fn founders_wait_for_all_and_a_wiped_one_joins_its_cluster_again() {
     cluster[2].start();
     for number in [1, 2] {
         cluster[number].wait_event("founders-waiting", &[&silent]);
+    }
+    for args in [&["undelete", "/app/", "--yes"][..], &["member", "remove", "node1", "--yes"], &["space"]] {
+        cluster[1].quorate(args).fails_with(ErrorCode::EtcdNotServing, 6, &[&silent]);
     }
     assert!(cluster.nodes().iter().all(|node| !node.etcd_dir().join("member").exists()));
     cluster[0].start();

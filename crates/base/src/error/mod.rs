@@ -208,6 +208,12 @@ impl AppError {
         self.0.exit()
     }
 
+    /// Returns the original error if it has the type `E`.
+    #[must_use]
+    pub fn downcast_ref<E: Diagnostic>(&self) -> Option<&E> {
+        (&*self.0 as &dyn Error).downcast_ref()
+    }
+
     /// Checks whether the error was caused by a lack of disk space.
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {
