@@ -24,7 +24,7 @@ use quorate_recovery::retired;
 use quorate_services::space::report::{self, MeasuredDatabase, SpaceLimits};
 
 use crate::cli::command_config::{CommandAccess, load_config, or_config_error};
-use crate::cli::confirm::IgnoredYes;
+use crate::cli::confirm::confirm_or_proceed;
 use crate::cli::defrag::format_summary;
 use crate::cli::external_access::EtcdctlFlags;
 use crate::cli::output::{DEFAULT_WIDTH, OutputFormat, truncate, wrap_text};
@@ -65,8 +65,9 @@ pub(super) struct SpaceArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: OutputFormat,
-    #[command(flatten)]
-    yes: IgnoredYes,
+    /// Do not ask before deleting a directory that has writes which the cluster lacks
+    #[arg(long, short)]
+    yes: bool,
 }
 
 /// The database is still at its quota after compaction and defragmentation, because the current keys fill it.
@@ -142,6 +143,14 @@ fn delete_old_data(config: &Config, args: &SpaceArgs) -> Result<AppExitCode, App
     if is_restore_unfinished(&data)? {
         return Err(RestoreUnfinished.into());
     }
+
+    for old in retired::list(&data) {
+        if old.missing.is_some() && args.delete_old.iter().any(|path| retired::is_named(&old, path)) {
+            let question = format!("{} has writes that the cluster lacks. Delete it for good?", old.path.display());
+            confirm_or_proceed(&question, args.yes)?;
+        }
+    }
+
     let deleted = retired::delete(&data, &args.delete_old)?;
     if !output::print_structured(&serde_json::json!({ "deleted": deleted }), args.output)? {
         for old in deleted {

@@ -396,14 +396,19 @@ struct UnknownOldData(PathBuf);
 
 diagnostic!(UnknownOldData => Usage("use a name from the `old data` row of: quorate status --verbose"));
 
+/// Checks whether `path` is the path or the name of `old`.
+#[must_use]
+pub fn is_named(old: &RetiredData, path: &Path) -> bool {
+    // An empty path would match every directory.
+    path.file_name().is_some() && old.path.ends_with(path)
+}
+
 /// Deletes the retired directories with the given paths or names, even if they have missing writes, and returns them.
 /// The caller must check that no reset or restore is unfinished.
 ///
 /// # Errors
 /// Deletes nothing if one of the paths is not a retired directory.
 pub fn delete(data: &DataDir, wanted: &[PathBuf]) -> Result<Vec<RetiredData>, AppError> {
-    // An empty path would match every directory.
-    let is_named = |old: &RetiredData, path: &Path| path.file_name().is_some() && old.path.ends_with(path);
     let dirs = retired_dirs(data);
     let mut found: Vec<(&DirHandle, RetiredData)> =
         dirs.iter().flat_map(|(dir, path)| list_in_dir(dir, path).into_iter().map(move |old| (dir, old))).collect();

@@ -135,6 +135,14 @@ fn each_old_data_can_be_returned_to() {
     eventually("what the undo replaced to be marked", || {
         (old(&node) == [("undo".into(), true), ("restore".into(), true)]).then_some(())
     });
+
+    // Deleting such writes needs a confirmation. A copy is deleted, because the directory is still needed.
+    let marked = node.status_json()["old_data"][0]["path"].as_str().unwrap().to_owned();
+    let copy = Path::new(&marked).with_file_name("etcd-old-1000");
+    assert!(std::process::Command::new("cp").arg("-a").arg(&marked).arg(&copy).status().unwrap().success());
+    let deletion = node.quorate_command(&["space", "--delete-old", "etcd-old-1000"]);
+    crate::recovery::agreement::confirmed_after(&deletion, || assert!(copy.exists())).unwrap();
+    assert!(!copy.exists());
     node.stop();
     // And forth again: that data has all of its writes, and only those.
     restored(&node.run_server_with(&["--undo-reset"]));
