@@ -3,6 +3,7 @@
 
 mod adopted;
 mod backups;
+mod calls;
 mod defaults;
 mod fork;
 mod timelines;

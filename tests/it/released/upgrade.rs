@@ -13,7 +13,7 @@ use crate::recovery::new_machine::{bare_machine, restore_from};
 use crate::trust::organization::Organization;
 use crate::trust::{rotate, warnings};
 
-fn released_executable(commit: &str) -> Option<PathBuf> {
+pub(super) fn released_executable(commit: &str) -> Option<PathBuf> {
     let path = kit::target().join(format!("released/{commit}/quorate"));
     if !path.exists() {
         kit::skip("the released executable was not built (scripts/build-released.sh)");
@@ -77,6 +77,12 @@ fn bucket_has_every_write_after_a_rolling_upgrade_from_0_4() {
 #[ignore = "needs the released executable; make soak builds it"]
 fn bucket_has_every_write_after_a_rolling_upgrade_from_0_5() {
     upgrade_and_restore("589f65bc");
+}
+
+#[test]
+#[ignore = "needs the released executable; make soak builds it"]
+fn bucket_has_every_write_after_a_rolling_upgrade_from_0_6() {
+    upgrade_and_restore("a2f35463");
 }
 
 fn upgrade_and_restore(commit: &str) {

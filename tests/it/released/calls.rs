@@ -1,0 +1,256 @@
+//! Runs one script against a released version and against this version, each on three servers with S3. A call must keep
+//! its exit code, its error code, its JSON fields and its effect on the keys, unless it used to fail and now succeeds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use quorate_base::error::ErrorCode;
+use serde_json::Value;
+
+use super::upgrade::released_executable;
+use crate::archive::bucket::{uploading, wait_uploaded};
+use crate::archive::{put, wait_restorable};
+use crate::cluster::join::wait_for_voters;
+use crate::kit::s3::Store;
+use crate::kit::{self, Cluster, Etcd, Node, Ran, TOKEN, eventually};
+use crate::recovery::new_machine::{bare_machine, restore_from};
+
+/// The calls that change no key.
+const READING_CALLS: [&str; 37] = [
+    "status",
+    "status --ready",
+    "status --verbose",
+    "status -o json",
+    "doctor -o json",
+    "version -o json",
+    "env",
+    "explain no-quorum",
+    "completion bash",
+    "member list -o json",
+    "token show -o json",
+    "space -o json",
+    "certificate check -o json",
+    "backup --name nightly -o json",
+    "backups",
+    "backups -o json",
+    "backups --s3 -o json",
+    "upgrade-check -o json",
+    "etcd-snapshot save --name extra -o json",
+    "etcd-snapshot ls -o json",
+    "etcd-snapshot ls --s3 -o json",
+    "etcd-snapshot ls --all-nodes -o json",
+    "etcd-snapshot verify nightly -o json",
+    "etcd-snapshot verify --changes -o json",
+    "etcd-snapshot status nightly -o json",
+    "etcd-snapshot get nightly /app/a",
+    "etcd-snapshot diff good nightly -o json",
+    "etcd-snapshot changes -o json",
+    "etcd-snapshot history /app/a -o json",
+    "etcd-snapshot keys -o json",
+    "etcd-snapshot s3-check -o json",
+    "etcd-snapshot prune --name extra --keep-last 1 -o json",
+    "etcd snapshot-save --name rke1",
+    "maintenance on -o json",
+    "maintenance off -o json",
+    "restore good --dry-run -o json",
+    "etcdctl endpoint health",
+];
+
+/// Ordinary mistakes, which scripts tell apart by their codes.
+const FAILING_CALLS: [&str; 7] = [
+    "restore",
+    "restore good",
+    "restore missing --yes",
+    "restore --undo --yes",
+    "undelete /never/ --yes",
+    "member remove nobody --yes",
+    "etcd-snapshot get good /never",
+];
+
+/// What a script can observe of one call.
+#[derive(Debug)]
+struct CallOutcome {
+    exit: Option<i32>,
+    error: Option<ErrorCode>,
+    /// The paths of the JSON fields, or the names of the metrics.
+    facts: BTreeSet<String>,
+}
+
+/// The outcomes of a script, by the number and the text of each call.
+#[derive(Default)]
+struct Transcript(BTreeMap<(usize, String), CallOutcome>);
+
+/// Adds the path and the type of each field in `value` that is not null.
+fn add_fields(path: &str, value: &Value, fields: &mut BTreeSet<String>) {
+    let kind = match value {
+        Value::Null => return,
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(items) => {
+            items.iter().for_each(|item| add_fields(&format!("{path}[]"), item, fields));
+            "array"
+        }
+        Value::Object(members) => {
+            members.iter().for_each(|(name, member)| add_fields(&format!("{path}.{name}"), member, fields));
+            "object"
+        }
+    };
+    fields.insert(format!("{path}: {kind}"));
+}
+
+impl Transcript {
+    fn add(&mut self, call: &str, outcome: CallOutcome) {
+        self.0.insert((self.0.len(), call.to_owned()), outcome);
+    }
+
+    fn record(&mut self, call: &str, ran: &Ran) {
+        let mut facts = BTreeSet::new();
+        if let Ok(output) = serde_json::from_str(&ran.out) {
+            add_fields("", &output, &mut facts);
+        }
+        self.add(call, CallOutcome { exit: ran.code, error: ran.error_code(), facts });
+    }
+
+    fn call(&mut self, node: &Node, call: &str) {
+        self.call_with(node, call, &[]);
+    }
+
+    /// Appends `varying` to the call, without making those arguments part of its name.
+    fn call_with(&mut self, node: &Node, call: &str, varying: &[&str]) {
+        let args: Vec<&str> = call.split(' ').chain(varying.iter().copied()).collect();
+        self.record(call, &node.quorate(&args));
+    }
+
+    /// Checks the effect of the last call on the data.
+    #[track_caller]
+    fn expect_keys(&self, node: &Node, expected: &str) {
+        let keys = node.etcdctl(&["get", "/app/", "--prefix"]).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert_eq!(keys, expected, "{}: {:#?}", node.executable.display(), self.0.last_key_value());
+    }
+
+    fn record_metrics(&mut self, node: &Node) {
+        let (_, page) = node.http_get("/metrics").unwrap();
+        let facts: BTreeSet<String> = page.lines().filter(|line| line.starts_with("# TYPE")).map(Into::into).collect();
+        assert!(facts.len() > 20, "{page}");
+        self.add("GET /metrics", CallOutcome { exit: Some(0), error: None, facts });
+    }
+}
+
+fn wait_healthy(cluster: &Cluster) {
+    cluster.all(|node| wait_for_voters(node, 3));
+    cluster.all(|node| eventually("a healthy server", || (node.status().code == Some(0)).then_some(())));
+}
+
+fn run_script(executable: &Path) -> Transcript {
+    let store = Store::start();
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|mut node| {
+        executable.clone_into(&mut node.executable);
+        uploading(node, &store)
+    });
+    cluster.start_ready();
+    eventually("the founder's restart", || cluster.nodes().iter().find(|node| node.has_event("timing-changed")));
+    wait_healthy(&cluster);
+    cluster.all(wait_restorable);
+    let mut script = Transcript::default();
+
+    // Everyday commands.
+    let node = &cluster[0];
+    put(node, "/app/a", "1");
+    let good = put(node, "/app/b", "1").to_string();
+    script.call(node, "etcd-snapshot save --name good");
+    put(node, "/app/a", "2");
+    wait_uploaded(node);
+    READING_CALLS.iter().chain(&FAILING_CALLS).for_each(|call| script.call(node, call));
+    script.record_metrics(node);
+    let dir = node.dir.path().join("app").display().to_string();
+    script.call_with(node, "certificate client app -o json --out", &[&dir]);
+
+    // Repairs of single keys.
+    node.etcdctl(&["del", "/app/b"]);
+    script.call(node, "undelete /app/ --dry-run -o json");
+    script.call(node, "undelete /app/ --yes -o json");
+    script.expect_keys(node, "/app/a 2 /app/b 1");
+    script.call_with(node, "revert /app/ --yes -o json --to", &[&good]);
+    script.expect_keys(node, "/app/a 1 /app/b 1");
+    node.etcdctl(&["del", "/app/a"]);
+    script.call(node, "etcd-snapshot copy-back nightly --prefix /app/a --yes -o json");
+    script.expect_keys(node, "/app/a 2 /app/b 1");
+
+    // Restores of the running cluster.
+    for (call, varying, expected) in [
+        ("restore good --yes -o json", &[][..], "/app/a 1 /app/b 1"),
+        ("restore --undo --yes -o json", &[], "/app/a 2 /app/b 1"),
+        ("restore --yes -o json --to", &[good.as_str()], "/app/a 1 /app/b 1"),
+        ("etcd snapshot-restore --name nightly --yes -o json", &[], "/app/a 2 /app/b 1"),
+    ] {
+        script.call_with(node, call, varying);
+        cluster.all(|node| script.expect_keys(node, expected));
+        cluster.all(wait_restorable);
+    }
+
+    // Maintenance.
+    for call in ["defrag -o json", "space --free -o json", "certificate rotate -o json", "rolling-restart -o json"] {
+        script.call(node, call);
+    }
+
+    // The loss of the quorum, and RKE2's restore.
+    put(node, "/app/b", "3");
+    cluster[1].stop();
+    cluster[2].stop();
+    cluster[0].stop();
+    script.call(&cluster[0], "status -o json");
+    for (flags, expected) in [
+        ("--cluster-reset", "/app/a 2 /app/b 3"),
+        ("--cluster-reset --cluster-reset-restore-path=good", "/app/a 1 /app/b 1"),
+    ] {
+        script.record(flags, &cluster[0].run_server_with(&flags.split(' ').collect::<Vec<_>>()));
+        cluster[0].start_ready();
+        script.expect_keys(&cluster[0], expected);
+        wait_restorable(&cluster[0]);
+        wait_uploaded(&cluster[0]);
+        cluster[0].stop();
+    }
+
+    // The loss of all servers.
+    let mut replacement = bare_machine();
+    executable.clone_into(&mut replacement.executable);
+    script.record("restore s3://", &restore_from(&store, &replacement, TOKEN, &[]));
+    replacement.start_ready();
+    script.expect_keys(&replacement, "/app/a 1 /app/b 1");
+    replacement.stop();
+    script
+}
+
+/// Returns a line for each way in which `current` would break a script that was written for `released`.
+fn find_breaks(released: &Transcript, current: &Transcript) -> Vec<String> {
+    let mut breaks = Vec::new();
+    for (key @ (_, call), old) in &released.0 {
+        let new = &current.0[key];
+        if new.exit != Some(0) && (new.exit, new.error) != (old.exit, old.error) {
+            breaks.push(format!("{call}: was {:?}, is {:?}", (old.exit, old.error), (new.exit, new.error)));
+        }
+        breaks.extend(old.facts.difference(&new.facts).map(|fact| format!("{call}: lacks {fact}")));
+    }
+    breaks
+}
+
+#[test]
+#[ignore = "needs the released executables; make soak builds them"]
+fn calls_of_0_5_and_0_6_keep_their_results() {
+    let [Some(older), Some(newer)] = ["589f65bc", "a2f35463"].map(released_executable) else { return };
+    let current = run_script(&kit::executable());
+
+    // A misspelled call would fail alike in every version.
+    let is_expected = |call: &str| FAILING_CALLS.contains(&call) || call == "status -o json";
+    let failed: Vec<_> =
+        current.0.iter().filter(|((_, call), new)| new.exit != Some(0) && !is_expected(call)).collect();
+    assert!(failed.is_empty(), "{failed:#?}");
+
+    for released in [older, newer] {
+        let transcript = run_script(&released);
+        assert_eq!(find_breaks(&transcript, &current), [""; 0], "{}", released.display());
+        let succeeded = transcript.0.values().filter(|outcome| outcome.exit == Some(0)).count();
+        println!("{}: {succeeded} of {} calls succeeded", released.display(), transcript.0.len());
+    }
+}
