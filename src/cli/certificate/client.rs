@@ -116,17 +116,18 @@ pub(super) fn run(given: &RawOptions, args: &ClientCertificateArgs) -> Result<Ap
     if !is_renewed {
         let entry = renewal_config_entry(args, &dir);
         // The configuration is rejected if it contains `client-certificates` twice.
-        let change = if config.client_certificates.is_empty() {
-            format!("add this line to the configuration and reload: client-certificates: [{entry}]")
+        let (change, line) = if config.client_certificates.is_empty() {
+            ("add this line to the configuration", format!("client-certificates: [{entry}]"))
         } else if config.client_certificates.iter().any(|listed| listed.certificate.name == args.name) {
-            format!("replace its entry in client-certificates with this entry and reload: {entry}")
+            ("replace its entry in client-certificates with this entry", entry)
         } else {
-            format!("add this entry to the existing client-certificates list and reload: {entry}")
+            ("add this entry to the existing client-certificates list", entry)
         };
-        output::print_note(&format!(
+        let advice = format!(
             "next: if the program runs on another machine, copy the directory there. If it runs on this server, \
-             quorate can renew the certificate automatically. To enable that, {change}\n"
-        ));
+             quorate can renew the certificate automatically. To enable that, {change} and reload:"
+        );
+        output::print_note(&format!("{}\n  {line}\n", output::wrap_text(&advice, 0, output::DEFAULT_WIDTH)));
     }
 
     if let Some(closed) = provided.closed {

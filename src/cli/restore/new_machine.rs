@@ -16,6 +16,7 @@ use quorate_config::options::{self, OPTIONS, OptionKind, OptionSpec};
 use quorate_config::{
     Config, LoadedConfig, OptionOrigin, RawOptions, ResolvedOptions, parse_switch, s3, saved_settings,
 };
+use quorate_plan::command::service;
 use quorate_plan::history::record::SavedSettings;
 use quorate_plan::restore::method::LocalData;
 use quorate_snapshot::protection::keyring;
@@ -165,7 +166,19 @@ fn has_uploads(resolved: &ResolvedOptions) -> bool {
 /// Returns a warning if the backup comes from a bucket, but the server will not upload its own backups.
 pub(super) fn no_uploads_note(context: &RestoreContext<'_>) -> Option<String> {
     let uploads = context.found.uploads || has_uploads(&without_flags(&context.given));
-    (context.access.is_bucket_only && !context.args.copy && !uploads).then(|| {
+    if !context.access.is_bucket_only || context.args.copy || uploads {
+        return None;
+    }
+
+    let is_new = context.host.is_server() && context.found.situation.data == LocalData::Missing;
+    Some(if is_new {
+        format!(
+            "this server is already running, so it cannot take the cluster's backup settings. Its new backups will not \
+             reach the bucket, and are only encrypted if its own configuration says so. To take those settings, stop \
+             the server ({}), and run this command again",
+            service("stop")
+        )
+    } else {
         "etcd-s3 is off in this server's configuration files, so its new backups will not reach the bucket".to_owned()
     })
 }

@@ -56,7 +56,8 @@ pub(super) fn add_warning(rows: &mut StatusRows, warning: &SecurityWarning) {
 /// Adds the URLs for clients, including the URLs for clients without a certificate.
 pub(super) fn add_clients(rows: &mut StatusRows, status: &ServerStatus) {
     // The first of `client_urls` only works on this host.
-    let urls = [std::slice::from_ref(&status.client_url), status.client_urls.get(1..).unwrap_or_default()].concat();
+    let mut urls = [std::slice::from_ref(&status.client_url), status.client_urls.get(1..).unwrap_or_default()].concat();
+    urls.sort();
     rows.unwrapped_row("clients", &urls.join(","));
     status.client_listeners.iter().for_each(|listener| add_client_listener(rows, listener));
 }

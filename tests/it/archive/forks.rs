@@ -109,8 +109,8 @@ fn plan_names_a_test_restore_and_what_it_discarded() {
     laptop.stop();
 
     let plan = new_machine_plan(&store, &[]);
-    let discarded = format!("discarded revisions {} to {last}", early + 1);
-    assert!(plan.contains("a restore on laptop") && plan.contains(&discarded), "{plan}");
+    let discarded = format!("discarded {} later revisions of {}", last - early, production.name);
+    assert!(plan.contains("of laptop, which was restored") && plan.contains(&discarded), "{plan}");
 }
 
 /// Regression test. The search ended at the fork, although the archive had the earlier changes.

@@ -8,7 +8,7 @@ use super::{json, value};
 use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
 use crate::archive::{put, start_archiving};
 use crate::kit::s3::{ACCESS_KEY, SECRET_KEY, Store};
-use crate::kit::{Etcd, Node, Ran, TOKEN, eventually, files_under};
+use crate::kit::{Cluster, Etcd, Node, Ran, TOKEN, eventually, files_under};
 
 /// Runs a cluster with encrypted backups, and loses it.
 pub fn lost_cluster(store: &Store) {
@@ -111,4 +111,18 @@ fn a_token_from_before_a_rotation_does_not_silently_select_older_data() {
     node.start_ready();
     assert_eq!(value(&node, "key"), "after");
     node.stop();
+}
+
+#[test]
+fn waiting_server_warns_that_it_cannot_take_the_backup_settings() {
+    let store = Store::start();
+    lost_cluster(&store);
+    let mut cluster = Cluster::founding(&Etcd::usual(), 2);
+    cluster[0].start();
+    cluster[0].wait_event("founders-waiting", &["node-ip", "quorate restore"]);
+
+    cluster[0].args.retain(|arg| !arg.starts_with("--token"));
+    let plan = restore_from(&store, &cluster[0], TOKEN, &["--dry-run"]);
+    assert!(plan.succeeds().contains("cannot take the cluster's backup settings"), "{plan:#?}");
+    cluster[0].stop();
 }

@@ -71,6 +71,7 @@ fn a_snapshot_is_found_by_every_name_that_people_type() {
     // What is not there: where it was looked for, and what was probably meant.
     run(&["get", "before-upgarde", "a"])
         .fails(ErrorCode::SnapshotNotFound, &[dir.to_str().unwrap(), "before-upgrade?"]);
+    run(&["get", "00:00:00", "a"]).fails(ErrorCode::SnapshotNotFound, &["@00:00:00"]);
     run(&["get", &format!("{}/{stem}", dir.display()), "a"])
         .fails(ErrorCode::SnapshotNotFound, &[&format!("{stem}.zip?")]);
     run(&["verify", &stem.replace("before", "befroe")]).fails(ErrorCode::SnapshotNotFound, &["before-upgrade", "?"]);

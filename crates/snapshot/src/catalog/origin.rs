@@ -1,9 +1,7 @@
 //! Describes where the data of a timeline came from, so that an operator can tell production from a copy. It only uses
 //! the timeline records, and never decides anything.
 
-use std::collections::BTreeSet;
-
-use quorate_base::text::escape_control;
+use quorate_base::text::{escape_control, plural};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::history::moved::{ClusterMove, MAX_START_SPREAD_MS};
 use quorate_plan::history::record::{DivergenceCause, RecordReason, TimelineRecord};
@@ -34,7 +32,7 @@ impl Catalog {
 
         let mut events = Vec::new();
         if let Some(origin) = &summary.origin {
-            events.push(self.describe_beginning(origin));
+            events.push(describe_beginning(origin));
             events.extend(self.describe_discarded(origin));
         } else if let Some(fork) = fork {
             events.push(describe_fork(fork));
@@ -77,36 +75,32 @@ impl Catalog {
         if origin.reason == RecordReason::Restored
             && let Some(end) = others.rfind(|end| self.graph.summary(&end.timeline).holds_keys)
         {
-            let servers = self.describe_servers(&end.timeline);
-            return Some(format!("replaced the data{servers} that had reached revision {}", end.revision));
+            let servers = self.describe_other_servers(&end.timeline, &origin.timeline);
+            return Some(format!("replaced the earlier data{servers}"));
         }
 
         let parent = origin.parent.as_ref()?;
         let claimed = origin.replaces.iter().filter(|end| is_parent(&end.timeline)).map(|end| end.revision);
         let last = claimed.fold(self.graph.summary(&parent.timeline).last_revision, i64::max);
-        let servers = self.describe_servers(&parent.timeline);
-        match last - parent.revision {
-            ..=0 => None,
-            1 => Some(format!("discarded revision {last}{servers}")),
-            _ => Some(format!("discarded revisions {} to {last}{servers}", parent.revision + 1)),
-        }
+        let count = usize::try_from(last - parent.revision).ok().filter(|count| *count > 0)?;
+        let servers = self.describe_other_servers(&parent.timeline, &origin.timeline);
+        Some(format!("discarded {}{servers}", plural(count, "later revision")))
     }
 
-    /// Says how a timeline began. If all servers were restored at once, each of them has written a record like
-    /// `origin`.
-    fn describe_beginning(&self, origin: &TimelineRecord) -> String {
-        let how = match origin.reason {
-            RecordReason::Created => "an empty cluster",
-            RecordReason::Reset => "a reset or migration",
-            _ => "a restore",
-        };
-
-        let records = self.facts.records.iter().map(|known| &known.record);
-        let alike = records.filter(|record| record.timeline == origin.timeline && record.reason == origin.reason);
-        let nodes: BTreeSet<&str> = alike.map(|record| record.node.as_str()).collect();
-        let nodes: Vec<&str> = nodes.into_iter().take(MAX_NAMED).collect();
-        format!("began with {how} on {} at {}", nodes.join(", "), zoned_second(origin.time_ms))
+    /// Like [`Self::describe_servers`], but returns nothing if they are among the servers of `named`.
+    fn describe_other_servers(&self, timeline: &Timeline, named: &Timeline) -> String {
+        let is_named = self.graph.summary(timeline).nodes.is_subset(&self.graph.summary(named).nodes);
+        if is_named { String::new() } else { self.describe_servers(timeline) }
     }
+}
+
+fn describe_beginning(origin: &TimelineRecord) -> String {
+    let how = match origin.reason {
+        RecordReason::Created => "created",
+        RecordReason::Reset => "reset or migrated",
+        _ => "restored",
+    };
+    format!("was {how} at {}", zoned_second(origin.time_ms))
 }
 
 fn describe_fork(fork: &TimelineRecord) -> String {

@@ -7,10 +7,10 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_base::clock;
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::text::{escape_control, format_ago};
+use quorate_base::{clock, shell};
 use quorate_boltdb::walk::CONTINUE;
 use quorate_plan::authenticity::SignatureState;
 use quorate_plan::history::graph::History;
@@ -20,6 +20,7 @@ use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_plan::snapshot_select as plan;
 use quorate_plan::snapshot_select::{CandidateHealth, LATEST, SelectCandidate, SelectionStep};
 
+use crate::archive::local_moment;
 use crate::catalog::Catalog;
 use crate::file::OpenError;
 use crate::list::{ListedSnapshot, SnapshotStatus};
@@ -471,6 +472,11 @@ fn no_match_hint(candidates: &[SelectCandidate], word: &str, owner: &SnapshotOwn
             )
         });
     }
+    if local_moment::parse(word).is_ok() {
+        let moment = shell::quote(&format!("@{}", escape_control(word)));
+        return Some(format!("to select a time or a revision, specify {moment} instead."));
+    }
+
     let bases =
         candidates.iter().filter(|candidate| candidate.is_own).filter_map(|candidate| candidate.base.as_deref());
     let names = candidates.iter().map(|candidate| candidate.name.as_str());

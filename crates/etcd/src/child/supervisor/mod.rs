@@ -329,7 +329,7 @@ impl<S: SpawnChild> Supervisor<S> {
         self.terminate_then_kill(&mut process, at_once, &mut pending).await;
         let Some(exit) = process.reap().await else { return self.handle_unkillable(process.pid(), pending) };
 
-        // The restart after a join has an event of its own, and its SIGKILL would look like a failure.
+        // The restart after a join logs `timing-changed`, and its SIGKILL would look like a failure.
         if at_once && !pending.is_shutdown && crate::join_grace::is_active() {
             tracing::debug!(event = "etcd-stopped", pid = process.pid(), exit, "etcd stopped");
         } else {

@@ -291,8 +291,9 @@ async fn run_rounds(
                 )
             } else {
                 is_silent.then_some(
-                    "start the missing servers, or check why they refuse to start. If they are permanently lost and no \
-                     server has data, start this server once with --new-cluster",
+                    "start the missing servers, or check why they refuse to start. If they are running, check node-ip on \
+                     each of them. If no server has data any more, restore a backup here (quorate restore \
+                     s3://BUCKET/FOLDER/), or start this server once with --new-cluster for an empty cluster",
                 )
             };
             tracing::info!(event = "founders-waiting", next, "waiting to bootstrap the cluster: {why}");

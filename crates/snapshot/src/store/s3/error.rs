@@ -252,7 +252,9 @@ diagnostic! { S3Error {
     Self { kind: S3ErrorKind::ClockSkewed, .. } => S3ClockSkewed(
         "correct this machine's clock, and keep it synchronized (timedatectl set-ntp true)"
     ),
-    Self { kind: S3ErrorKind::NoBucket, .. } => S3BucketNotFound("check etcd-s3-bucket, or create the bucket"),
+    Self { kind: S3ErrorKind::NoBucket, .. } => S3BucketNotFound(
+        "check the bucket's name, in etcd-s3-bucket or in the s3:// URL, or create the bucket"
+    ),
     Self { kind: S3ErrorKind::NoObject, .. } => S3ObjectNotFound(
         "list the snapshots in the bucket: quorate etcd-snapshot ls --s3"
     ),
