@@ -90,11 +90,7 @@ impl PlannedLoss<'_> {
         let total = self.loss.revisions.map(|revisions| revisions.max(archived));
 
         let each: Vec<String> = prefixes.iter().map(|one| format!("{} under {}", one.changes, one.prefix)).collect();
-        let examples = match prefixes {
-            [] => String::new(),
-            [only] if total == Some(only.changes) => format!(", under {}", only.prefix),
-            _ => format!(", including {}", sentence_list(&each)),
-        };
+        let examples = if each.is_empty() { String::new() } else { format!(", including {}", sentence_list(&each)) };
 
         match (total, self.is_serving) {
             (Some(0), true) => "This discards all later changes, but there are none so far".to_owned(),
@@ -164,11 +160,8 @@ mod tests {
     fn loss_has_one_total_that_is_never_below_the_number_of_revisions() {
         let prefix = |prefix: &str, changes| PrefixChanges { prefix: prefix.into(), changes };
         let archived = DiscardedChanges { prefixes: vec![prefix("/a/", 12), prefix("/b/", 7)], complete: true };
-        let single = DiscardedChanges { prefixes: vec![prefix("/a/", 12)], complete: true };
 
         for (revisions, discards, is_serving, expected) in [
-            (Some(5), Some(&single), false, "12 later changes, under /a/"),
-            (Some(13), Some(&single), false, "13 later changes, including 12 under /a/"),
             (Some(5), Some(&archived), false, "19 later changes, including 12 under /a/ and 7 under /b/"),
             (Some(4900), Some(&archived), false, "4900 later changes, including 12 under /a/ and 7 under /b/"),
             (Some(5), Some(&archived), true, "all later changes: 19 so far, including 12 under /a/ and 7 under /b/"),

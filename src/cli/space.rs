@@ -140,15 +140,16 @@ async fn measure_external(config: &Config, etcd: &ExternalEtcd, top: usize) -> R
 
 fn delete_old_data(config: &Config, args: &SpaceArgs) -> Result<AppExitCode, AppError> {
     let data = config.data();
-    if is_restore_unfinished(&data)? {
-        return Err(RestoreUnfinished.into());
-    }
-
     for old in retired::list(&data) {
         if old.missing.is_some() && args.delete_old.iter().any(|path| retired::is_named(&old, path)) {
             let question = format!("{} has writes that the cluster lacks. Delete it for good?", old.path.display());
             confirm_or_proceed(&question, args.yes)?;
         }
+    }
+
+    // Check this after the prompt, during which a restore may have begun.
+    if is_restore_unfinished(&data)? {
+        return Err(RestoreUnfinished.into());
     }
 
     let deleted = retired::delete(&data, &args.delete_old)?;

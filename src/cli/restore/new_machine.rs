@@ -16,7 +16,6 @@ use quorate_config::options::{self, OPTIONS, OptionKind, OptionSpec};
 use quorate_config::{
     Config, LoadedConfig, OptionOrigin, RawOptions, ResolvedOptions, parse_switch, s3, saved_settings,
 };
-use quorate_plan::command::service;
 use quorate_plan::history::record::SavedSettings;
 use quorate_plan::restore::method::LocalData;
 use quorate_snapshot::protection::keyring;
@@ -165,22 +164,27 @@ fn has_uploads(resolved: &ResolvedOptions) -> bool {
 
 /// Returns a warning if the backup comes from a bucket, but the server will not upload its own backups.
 pub(super) fn no_uploads_note(context: &RestoreContext<'_>) -> Option<String> {
-    let uploads = context.found.uploads || has_uploads(&without_flags(&context.given));
-    if !context.access.is_bucket_only || context.args.copy || uploads {
+    let lasting = without_flags(&context.given);
+    if !context.access.is_bucket_only || context.args.copy || context.found.uploads || has_uploads(&lasting) {
         return None;
     }
 
-    let is_new = context.host.is_server() && context.found.situation.data == LocalData::Missing;
-    Some(if is_new {
-        format!(
-            "this server is already running, so it cannot take the cluster's backup settings. Its new backups will not \
-             reach the bucket, and are only encrypted if its own configuration says so. To take those settings, stop \
-             the server ({}), and run this command again",
-            service("stop")
-        )
-    } else {
-        "etcd-s3 is off in this server's configuration files, so its new backups will not reach the bucket".to_owned()
-    })
+    let note = "etcd-s3 is off in this server's configuration files, so its new backups will not reach the bucket";
+    if !context.host.is_server() || !needs_settings(context, &lasting) {
+        return Some(note.to_owned());
+    }
+    Some(format!(
+        "{note}. A running server cannot take the cluster's backup settings, including its encryption. Either stop the \
+         server before you restore, or configure them yourself afterward"
+    ))
+}
+
+/// Checks whether this is a new machine whose files, which give the options `lasting`, do not say where its backups go.
+fn needs_settings(context: &RestoreContext<'_>, lasting: &ResolvedOptions) -> bool {
+    let has_bucket =
+        [&options::ETCD_S3_BUCKET, &options::ETCD_S3_CONFIG_FILE].iter().any(|spec| is_in_file(lasting, spec));
+    let is_new = context.access.is_bucket_only && context.found.situation.data == LocalData::Missing;
+    is_new && !has_bucket && !saved_settings::file_to_write(&context.given).exists()
 }
 
 /// Returns the lines that bring back the URLs for clients without a certificate, if a new machine lacks them.
@@ -232,10 +236,7 @@ impl NewConfiguration {
         let lasting = without_flags(&context.given);
         let path = saved_settings::file_to_write(given);
 
-        let has_bucket =
-            [&options::ETCD_S3_BUCKET, &options::ETCD_S3_CONFIG_FILE].iter().any(|spec| is_in_file(&lasting, spec));
-        let is_new = context.access.is_bucket_only && context.found.situation.data == LocalData::Missing;
-        if !is_new || context.host.is_server() || has_bucket || path.exists() {
+        if context.host.is_server() || !needs_settings(context, &lasting) {
             return Ok(None);
         }
 

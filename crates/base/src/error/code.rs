@@ -977,7 +977,7 @@ codes! {
     // Problems that a running server reports in `quorate status` and in its log.
     EtcdNotServing "etcd-not-serving" Failed
         "etcd is not running, is not responding, has no leader, or is still a learner. With a shared database, the \
-        database may be down or unable to commit.",
+        database may be down or unable to commit. A command exits with code 6 if the server is waiting to start etcd.",
         "Run `quorate status` on that server to find the cause, and check its log with `journalctl -u quorate-server \
         -e`.";
     EtcdRestarting "etcd-restarting" Failed

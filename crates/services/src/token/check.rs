@@ -111,9 +111,10 @@ pub(super) async fn reconcile(
         let is_cleaned = listing.count != 1 && !matches!(action, BootstrapAction::Outdated { .. });
 
         // A server that has joined before the founder stored its record does not know the default, and may have stored
-        // the record first.
+        // the record first. During an alarm, etcd would reject the write.
         let lacks_default = matches!(action, BootstrapAction::Keep { .. })
             && !record.uploads_archive
+            && facts.alarms.is_empty()
             && *service.context.uploads_by_default.borrow() == Some(true);
         record.uploads_archive |= lacks_default;
 

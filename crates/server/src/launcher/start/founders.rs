@@ -292,8 +292,8 @@ async fn run_rounds(
             } else {
                 is_silent.then_some(
                     "start the missing servers, or check why they refuse to start. If they are running, check node-ip on \
-                     each of them. If no server has data any more, restore a backup here (quorate restore \
-                     s3://BUCKET/FOLDER/), or start this server once with --new-cluster for an empty cluster",
+                     each of them. If no server has data any more, stop this server, and either restore a backup \
+                     (quorate restore s3://BUCKET/FOLDER/) or start it once with --new-cluster for an empty cluster",
                 )
             };
             tracing::info!(event = "founders-waiting", next, "waiting to bootstrap the cluster: {why}");
