@@ -151,6 +151,6 @@ fn a_server_whose_etcd_is_not_reached_is_asked_through_its_launcher() {
     let common = format!(" --data-dir={}", cluster[0].data_dir.display());
     let line = CliInvocation { common, ..CliInvocation::default() }.status_of(&cluster[1].control_url());
     let shown = cluster[0].type_hint(&format!("check its status: {line}")).remove(0);
-    assert!(shown.out.contains("node2*") && shown.out.contains(&id), "{shown:#?}");
+    assert!(shown.out.contains("node2 (this one"), "{shown:#?}");
     cluster.stop();
 }

@@ -73,7 +73,7 @@ fn a_program_of_another_user_connects_also_with_authentication_on() {
         assert!(said.succeeds().contains(&*dir.join(name).to_string_lossy()), "{said:?}");
     }
     // The line that it prints is one of a configuration, and so is what `--print-config` makes of it.
-    let line = said.err.split("reload: ").nth(1).unwrap().lines().next().unwrap();
+    let line = said.err.split("reload:").nth(1).unwrap().trim().lines().next().unwrap();
     for text in [line.to_owned(), String::new()] {
         if !text.is_empty() {
             fs::write(node.config_path(), text).unwrap();
