@@ -88,7 +88,9 @@ fn add_fields(path: &str, value: &Value, fields: &mut BTreeSet<String>) {
         Value::Number(_) => "number",
         Value::String(_) => "string",
         Value::Array(items) => {
-            items.iter().for_each(|item| add_fields(&format!("{path}[]"), item, fields));
+            for item in items {
+                add_fields(&format!("{path}[]"), item, fields);
+            }
             "array"
         }
         Value::Object(members) => {
