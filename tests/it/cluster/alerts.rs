@@ -121,9 +121,13 @@ fn a_database_that_fills_up() {
         page.lines().find_map(|line| line.strip_prefix("etcd_mvcc_db_total_size_in_use_in_bytes "))?.parse::<f64>().ok()
     };
     eventually("a database near its quota", || {
-        (0..3).for_each(|_| assert!(!put()));
-        // This updates the size, and removes the free pages, which could otherwise take the last tenth of the quota.
-        node.access().ask(async |client| client.defragment().await.ok())?;
+        (0..5).for_each(|_| assert!(!put()));
+        // Hashing commits the pending writes, which updates the size.
+        node.access().ask(async |client| client.hash().await.ok())?;
+        if db_size()? >= limit * 0.9 {
+            // Free pages could otherwise take the last tenth of the quota.
+            node.access().ask(async |client| client.defragment().await.ok())?;
+        }
         (db_size()? >= limit).then_some(())
     });
     prometheus.wait_for("QuorateDatabaseNearQuota warning");

@@ -45,7 +45,7 @@ const READING_CALLS: [&str; 37] = [
     "etcd-snapshot get nightly /app/a",
     "etcd-snapshot diff good nightly -o json",
     "etcd-snapshot changes -o json",
-    "etcd-snapshot history /app/a -o json",
+    "etcd-snapshot history nightly /app/a -o json",
     "etcd-snapshot keys -o json",
     "etcd-snapshot s3-check -o json",
     "etcd-snapshot prune --name extra --keep-last 1 -o json",
@@ -241,18 +241,22 @@ fn find_breaks(released: &Transcript, current: &Transcript) -> Vec<String> {
 #[ignore = "needs the released executables; make soak builds them"]
 fn calls_of_0_5_and_0_6_keep_their_results() {
     let [Some(older), Some(newer)] = ["589f65bc", "a2f35463"].map(released_executable) else { return };
-    let current = run_script(&kit::executable());
+    let [older, newer, current] = std::thread::scope(|scope| {
+        let runs = [older, newer, kit::executable()].map(|executable| scope.spawn(move || run_script(&executable)));
+        runs.map(|run| run.join().unwrap())
+    });
+
+    let mut breaks = Vec::new();
+    for (version, released) in [("0.5.0", older), ("0.6.0", newer)] {
+        breaks.extend(find_breaks(&released, &current).into_iter().map(|line| format!("{version}: {line}")));
+        let succeeded = released.0.values().filter(|outcome| outcome.exit == Some(0)).count();
+        println!("{version}: {succeeded} of {} calls succeeded", released.0.len());
+    }
+    assert!(breaks.is_empty(), "{breaks:#?}");
 
     // A misspelled call would fail alike in every version.
     let is_expected = |call: &str| FAILING_CALLS.contains(&call) || call == "status -o json";
     let failed: Vec<_> =
         current.0.iter().filter(|((_, call), new)| new.exit != Some(0) && !is_expected(call)).collect();
     assert!(failed.is_empty(), "{failed:#?}");
-
-    for released in [older, newer] {
-        let transcript = run_script(&released);
-        assert_eq!(find_breaks(&transcript, &current), [""; 0], "{}", released.display());
-        let succeeded = transcript.0.values().filter(|outcome| outcome.exit == Some(0)).count();
-        println!("{}: {succeeded} of {} calls succeeded", released.display(), transcript.0.len());
-    }
 }
