@@ -84,7 +84,7 @@ fn restore_keeps_the_version_of_the_cluster_or_else_of_the_snapshot() {
         assert_eq!(drilled_with(&bare, snapshot), minor);
         let path = format!("--cluster-reset-restore-path={snapshot}");
         let version = Etcd::find(minor).unwrap().version();
-        let plan = bare.run_server_with(&["--cluster-reset", &path, "--new-identity", "--dry-run"]);
+        let plan = bare.run_server_with(&["--cluster-reset", &path, "--new-identity", "--dry-run", "--verbose"]);
         assert!(plan.succeeds().contains(&version), "{plan:?}");
         bare.run_server_with(&["--cluster-reset", &path, "--new-identity"]).succeeds();
         assert_eq!(start_on_data_of(&mut bare, minor), minor);

@@ -36,7 +36,7 @@ fn a_name_in_two_places_is_one_snapshot_or_a_question() {
     let store = Store::start();
     let (node, name) = saved(&store, "");
     store.seen();
-    let ran = restore(&node, &name, &["--dry-run"]);
+    let ran = restore(&node, &name, &["--dry-run", "--verbose"]);
     assert!(ran.succeeds().contains("db/snapshots/on-demand-node-"), "the one on this node: {}", ran.out);
     assert!(
         !store.seen().iter().any(|seen| seen.method == "GET" && seen.path.ends_with(&name)),
@@ -57,7 +57,7 @@ fn a_name_in_two_places_is_one_snapshot_or_a_question() {
     let by_hand = path.with_file_name("by-hand");
     fs::write(&by_hand, &other).unwrap();
     fs::write(store.path("prod/by-hand"), &other).unwrap();
-    assert!(restore(&node, "by-hand", &["--dry-run"]).succeeds().contains("db/snapshots/by-hand"));
+    assert!(restore(&node, "by-hand", &["--dry-run", "--verbose"]).succeeds().contains("db/snapshots/by-hand"));
     let mut changed = other.clone();
     changed[100_000] ^= 1;
     fs::write(store.path("prod/by-hand"), &changed).unwrap();
