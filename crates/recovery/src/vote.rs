@@ -32,6 +32,8 @@ const VERSION: u32 = 1;
 /// restores overwrite the record itself.
 const RETIRED_RECORD_FILE: &str = "restore-vote.json";
 const MAX_RECORD_BYTES: u64 = 1 << 20;
+/// The file name of the database that an undo exports from the previous data, and then restores.
+pub const UNDO_EXPORT_FILE: &str = "data-from-before.db";
 
 /// This server's durable record of a restore of all servers, stored in `server/db/restore-vote.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,6 +179,12 @@ impl VoteRecord {
     #[must_use]
     pub fn is_undecided(&self) -> bool {
         self.voter.decided.is_none() && self.voter.has_stopped
+    }
+
+    /// Returns true if this restore undoes an earlier restore of all servers.
+    #[must_use]
+    pub fn is_undo(&self) -> bool {
+        self.snapshot == UNDO_EXPORT_FILE
     }
 }
 

@@ -6,12 +6,14 @@ use quorate_base::shell::quote;
 use quorate_base::text::escape_control;
 use quorate_config::{Config, RawOptions};
 use quorate_plan::history::choose::HistoryChoice;
+use quorate_plan::restore::RetiredReason;
 use quorate_plan::restore::intent::{RestoreEntrance, RestoreIntent, RestoreOverride};
 use quorate_plan::restore::method::{MethodRefusal, RestoreMethod};
 use quorate_recovery::backup_plan;
 use quorate_recovery::offline::decision::RequestedData;
 use quorate_recovery::offline::decision::RestoreOrder;
 use quorate_recovery::options::RecoveryProcess;
+use quorate_recovery::vote::VoteRecord;
 use quorate_snapshot::catalog::Catalog;
 
 use super::args::RestoreArgs;
@@ -32,6 +34,18 @@ pub(super) struct RestoreContext<'a> {
 }
 
 impl RestoreContext<'_> {
+    /// Returns why the previous data was replaced. A running cluster undoes a restore with another restore of all
+    /// servers, so only the vote record tells the two apart.
+    pub(super) fn previous_reason(&self) -> Option<RetiredReason> {
+        let old = self.found.previous.as_ref()?;
+        let Some(operation) = &old.operation else { return old.reason };
+
+        match VoteRecord::find(&self.config.data(), operation) {
+            Ok(Some(record)) if record.is_undo() => Some(RetiredReason::Undo),
+            _ => old.reason,
+        }
+    }
+
     /// Returns the name of the backup to restore.
     pub(super) fn backup(&self) -> Result<String, AppError> {
         if let RequestedData::Named(name) = &self.data {

@@ -139,7 +139,7 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
 /// Names the operation that an undo takes back, such as `the restore of 2026-03-02 14:03:07 +01:00`.
 pub(super) fn undone_operation(context: &RestoreContext<'_>) -> String {
     let Some(old) = &context.found.previous else { return "the last recovery".to_owned() };
-    let operation = match old.reason {
+    let operation = match context.previous_reason() {
         Some(RetiredReason::Restore | RetiredReason::RestoreOfAll) => "restore",
         Some(RetiredReason::Reset) => "reset",
         Some(RetiredReason::Undo) => "undo",

@@ -129,7 +129,7 @@ impl RestoreSummary {
             let place = if context.args.copy { "nothing in the real cluster; the copy lacks " } else { "" };
             (describe_in_full(origin), format!("{place}{loss}"))
         } else if let (Some(old), RequestedData::Previous) = (&found.previous, &context.data) {
-            let replaced = old.reason.map_or("replaced", |reason| reason.words());
+            let replaced = context.previous_reason().map_or("replaced", |reason| reason.words());
             (
                 format!("the data that was {replaced} at {}", time_and_age(old.second)),
                 "all writes since then. They stay in an old data directory, which `quorate status` reports".to_owned(),

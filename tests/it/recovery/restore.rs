@@ -29,6 +29,7 @@ fn a_running_cluster_returns_to_a_moment_and_back() {
     assert_eq!(cluster.all(|node| value(node, "key")), ["good"; 3]);
     restored(&cluster[2], &["--undo"], "online-undo");
     assert_eq!(cluster.all(|node| value(node, "key")), ["bad"; 3]);
+    restore(&cluster[0], &["--undo"]).fails(ErrorCode::Usage, &["an undo", "--yes"]);
     cluster.stop();
 }
 

@@ -19,7 +19,7 @@ use quorate_etcd::data_state;
 use quorate_plan::membership::quorum;
 use quorate_plan::restore_vote::RestoreDecision;
 use quorate_recovery::export;
-use quorate_recovery::vote::VoteRecord;
+use quorate_recovery::vote::{UNDO_EXPORT_FILE, VoteRecord};
 
 use crate::restore_all::error::RestoreAllError;
 use crate::restore_all::service::{OfferedSnapshot, RestoreService};
@@ -27,8 +27,6 @@ use crate::restore_all::{fetch, prepare};
 
 /// Timeout for the server with the newest data if it reports no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The file name of the exported database in the download directory.
-const EXPORT_FILE: &str = "data-from-before.db";
 
 /// Returns the record of the restore to undo. An empty `operation` means the latest restore, but earlier restores can
 /// also be undone.
@@ -63,8 +61,8 @@ pub async fn undoable(service: &RestoreService) -> Result<Vec<UndoableRestore>, 
             };
             restores.push(UndoableRestore {
                 operation,
+                snapshot: if record.is_undo() { None } else { Some(record.snapshot) },
                 started: record.started,
-                snapshot: Some(record.snapshot).filter(|name| name != EXPORT_FILE),
                 restored_revision: if index == 0 { record.restored_revision } else { None },
             });
         }
@@ -106,7 +104,7 @@ pub async fn export(service: &RestoreService, operation: &str, job: &JobControl)
     let context = &service.context;
     let operation = record.operation.clone();
     let member = open_retired_member(&context.data, record)?;
-    let path = fetch::clear_downloads(&context.data)?.join(EXPORT_FILE);
+    let path = fetch::clear_downloads(&context.data)?.join(UNDO_EXPORT_FILE);
     let copying = job.step_reporter("copying the previous data");
     let program = prepare::isolated_program(context);
     export::export_database(&context.config, &program, &context.data, member, &path, job, copying).await?;
@@ -160,5 +158,5 @@ pub(super) async fn fetch_newest_previous_data(
     let credentials = ControlCredentials::of_launcher(&service.context.data).await?;
     let mut connection = RemoteConnection::open(url, &credentials).await?;
     connection.stream(endpoints::EXPORT_RETIRED_DATA, &request, STALL_TIMEOUT, |_, _, _| {}).await?;
-    fetch::copy_from(&service.context.data, url, &operation, EXPORT_FILE, 0, job).await
+    fetch::copy_from(&service.context.data, url, &operation, UNDO_EXPORT_FILE, 0, job).await
 }
