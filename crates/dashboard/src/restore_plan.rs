@@ -140,6 +140,7 @@ impl RestoreConfirmation<'_> {
                     h2 { "What will happen" }
                     ul {
                         @if self.is_moment() { li { "The cluster returns to " (plan.snapshot) "." } }
+                        @if let Some(origin) = self.origin() { li id="origin" { "The data is from " (origin) "." } }
                         @if self.is_on_earlier_timeline(status) { li id="earlier" { "This moment is from before the last restore or reset." } }
                         li { "The data passed a test restore: " (spell_count(usize::try_from(plan.keys).unwrap_or(usize::MAX), "key")) " at revision " (with_thousands_separators(plan.revision.unsigned_abs())) "." }
                         @if let Some(discards) = &plan.discards { li id="discards" { "This discards " (discards) "." } }
@@ -150,7 +151,7 @@ impl RestoreConfirmation<'_> {
                         @if let RestoreSubject::Snapshot(name) | RestoreSubject::Moment { name, .. } = &self.inputs.subject {
                             li { "If only some keys were deleted or overwritten, " a id="instead" href=(link("keys", "source", name)) { "copy those keys back instead" } ". That keeps all other writes." }
                         }
-                        @for note in plan.notes.iter().filter(|note| !plan.kubernetes || *note != STOP_CONTROLLERS) { li { (capitalize(note.trim_end_matches('.'))) "." } }
+                        @for note in plan.notes.iter().filter(|note| !self.is_shown_elsewhere(note)) { li { (capitalize(note.trim_end_matches('.'))) "." } }
                     }
                 }
             }
@@ -167,6 +168,18 @@ impl RestoreConfirmation<'_> {
 
     const fn is_moment(&self) -> bool {
         matches!(self.inputs.subject, RestoreSubject::Moment { .. })
+    }
+
+    /// Names the cluster that the backup is from. The ID of its timeline is only given if there is another history.
+    fn origin(&self) -> Option<&str> {
+        let origin = self.plan.origin.as_ref()?;
+        origin.cluster.as_deref().or(origin.timeline.as_deref())
+    }
+
+    /// Checks whether another part of the page already has the facts of `note`.
+    fn is_shown_elsewhere(&self, note: &str) -> bool {
+        let is_origin = self.plan.origin.as_ref().is_some_and(|origin| origin.is_repeated_by(note));
+        is_origin || (self.plan.kubernetes && note == STOP_CONTROLLERS)
     }
 
     fn is_on_earlier_timeline(&self, status: &ServerStatus) -> bool {
