@@ -82,6 +82,24 @@ pub fn plan(own_generation: u64, found: &[ObservedBootstrapKey], is_alone: bool)
     }
 }
 
+/// The facts about whether the cluster uploads its archive unless `etcd-s3-archive` is set.
+#[derive(Clone, Copy, Debug)]
+pub struct UploadDefault {
+    /// True if the record in etcd has that default.
+    pub is_recorded: bool,
+    /// The default that this server uses, or `None` if it does not have one yet.
+    pub own: Option<bool>,
+}
+
+/// Decides whether to add the default for uploads to the record that `action` keeps.
+///
+/// A server that joins before the founder has stored its record does not have the default, and may store the record
+/// first. During an alarm, etcd would reject the write.
+#[must_use]
+pub fn adds_upload_default(action: &BootstrapAction, default: UploadDefault, has_alarm: bool) -> bool {
+    matches!(action, BootstrapAction::Keep { .. }) && !default.is_recorded && default.own == Some(true) && !has_alarm
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -138,6 +156,26 @@ mod tests {
             (1, &[NewerCas, Opened { generation: 1 }], false, keep("k1", 1)),
         ] {
             assert_eq!(plan(own, &found(contents), is_alone), expected, "{own} {contents:?} {is_alone}");
+        }
+    }
+
+    #[test]
+    fn upload_default_is_only_added_to_a_kept_record_that_lacks_it() {
+        let keep = BootstrapAction::Keep { key: "k0".into(), generation: 1 };
+        let outdated = BootstrapAction::Outdated { key: "k0".into(), generation: 2 };
+        // (action, is recorded, own default, has an alarm, expected result)
+        for (action, is_recorded, own, has_alarm, expected) in [
+            (&keep, false, Some(true), false, true),
+            (&keep, true, Some(true), false, false),
+            (&keep, false, Some(true), true, false),
+            // A cluster from an earlier release keeps its default.
+            (&keep, false, Some(false), false, false),
+            (&keep, false, None, false, false),
+            // The record of a newer token must not be rewritten.
+            (&outdated, false, Some(true), false, false),
+        ] {
+            let default = UploadDefault { is_recorded, own };
+            assert_eq!(adds_upload_default(action, default, has_alarm), expected, "{action:?} {default:?} {has_alarm}");
         }
     }
 

@@ -28,8 +28,8 @@ use quorate_plan::membership::{ClusterSize, ListedMember, Member, MemberRole, me
 use crate::cluster::directory::REFRESH_TIMEOUT;
 use crate::cluster::read_probe;
 use crate::cluster::service::ClusterService;
-use crate::etcd_metrics;
 use crate::members::view::MembershipView;
+use crate::{etcd_metrics, incidents};
 
 /// The usual timeout for connecting to a launcher, and for each request to it.
 const LAUNCHER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -148,7 +148,7 @@ impl PollHistory {
 
 /// Returns false in tests that expect a healthy cluster, because their shared processor delays requests.
 fn counts_late_requests() -> bool {
-    !faults::tunable("QUORATE_TEST_INCIDENT_WINDOW_MS", Duration::MAX).is_zero()
+    !incidents::problem_window().is_zero()
 }
 
 /// Checks whether the local etcd has a leader. Returns `None` if that is unknown, or if etcd has only just started.

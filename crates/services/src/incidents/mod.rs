@@ -52,7 +52,7 @@ pub struct IncidentService {
 }
 
 /// Returns how long a problem's evidence counts. Tests that cause many elections set it to zero.
-fn problem_window() -> Duration {
+pub(crate) fn problem_window() -> Duration {
     faults::tunable("QUORATE_TEST_INCIDENT_WINDOW_MS", ELECTION_WINDOW)
 }
 

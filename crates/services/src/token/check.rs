@@ -110,12 +110,9 @@ pub(super) async fn reconcile(
         let is_fenced = state.pending.is_some();
         let is_cleaned = listing.count != 1 && !matches!(action, BootstrapAction::Outdated { .. });
 
-        // A server that has joined before the founder stored its record does not know the default, and may have stored
-        // the record first. During an alarm, etcd would reject the write.
-        let lacks_default = matches!(action, BootstrapAction::Keep { .. })
-            && !record.uploads_archive
-            && facts.alarms.is_empty()
-            && *service.context.uploads_by_default.borrow() == Some(true);
+        let own = *service.context.uploads_by_default.borrow();
+        let default = bootstrap::UploadDefault { is_recorded: record.uploads_archive, own };
+        let lacks_default = bootstrap::adds_upload_default(&action, default, !facts.alarms.is_empty());
         record.uploads_archive |= lacks_default;
 
         let is_rewritten = is_new || is_fenced || lacks_default;
