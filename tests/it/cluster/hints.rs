@@ -152,5 +152,7 @@ fn a_server_whose_etcd_is_not_reached_is_asked_through_its_launcher() {
     let line = CliInvocation { common, ..CliInvocation::default() }.status_of(&cluster[1].control_url());
     let shown = cluster[0].type_hint(&format!("check its status: {line}")).remove(0);
     assert!(shown.out.contains("node2 (this one"), "{shown:#?}");
+    let details = cluster[0].type_hint(&format!("check its status: {line} --verbose")).remove(0);
+    assert!(details.out.contains(&id), "{details:#?}");
     cluster.stop();
 }

@@ -31,11 +31,6 @@ fn wait_for_host(node: &Node, host: &str) {
     eventually(&format!("the URLs {urls:?}"), || node.members()?.iter().any(has_them).then_some(()));
 }
 
-#[track_caller]
-fn wait_until_healthy(cluster: &Cluster) {
-    cluster.all(|node| eventually("a healthy server", || (node.status().code == Some(0)).then_some(())));
-}
-
 #[test]
 fn cluster_survives_new_addresses_and_a_lost_disk() {
     let Some((mut cluster, dns)) = named_founders(3) else { return };
@@ -50,7 +45,7 @@ fn cluster_survives_new_addresses_and_a_lost_disk() {
     }
     dns.update(cluster.nodes());
     cluster.start_ready();
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     assert_eq!(cluster.all(Node::member_id), ids);
 
     // The name still leads to the old address when the server asks to join.
@@ -65,7 +60,7 @@ fn cluster_survives_new_addresses_and_a_lost_disk() {
     assert_ne!(cluster[2].member_id(), ids[2]);
 
     // A restore of all servers builds its member list from the names too.
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     cluster[0].quorate(&["backup", "--name", "good"]).succeeds();
     cluster[0].etcdctl(&["put", "key", "wrong"]);
     cluster[0].quorate(&["restore", "good", "--yes"]).succeeds();
@@ -82,7 +77,7 @@ fn cluster_survives_new_addresses_after_rotations_and_a_clock_step() {
     let Some((mut cluster, dns)) = named_founders(3) else { return };
     cluster.nodes_mut().iter_mut().for_each(|node| node.take_clock(0));
     cluster.start_ready();
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     cluster[0].etcdctl(&["put", "key", "kept"]);
     let ids = cluster.all(Node::member_id);
     let mut addresses = 11..;
@@ -96,14 +91,14 @@ fn cluster_survives_new_addresses_after_rotations_and_a_clock_step() {
 
     cluster[0].quorate(&["certificate", "rotate-ca"]).succeeds();
     move_all(&mut cluster);
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     cluster[1].quorate(&["certificate", "rotate-ca", "--drop-old"]).succeeds();
     cluster[2].quorate(&["token", "rotate"]).succeeds();
     cluster[0].set_clock(200);
     cluster[1].set_clock(-200);
     move_all(&mut cluster);
     cluster.all(|node| node.set_clock(0));
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     assert_eq!(cluster.all(Node::member_id), ids);
     cluster.stop();
 }
@@ -113,7 +108,7 @@ fn servers_switch_to_names_and_back_under_load() {
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_LIVES_MS", "500"));
     let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.start_ready();
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     let (ids, writer) = (cluster.all(Node::member_id), Writer::start(cluster.all(Node::access), 1));
     let restart_with = |cluster: &mut Cluster, index: usize, name: Option<&str>| {
         cluster[index].stop();
@@ -133,7 +128,7 @@ fn servers_switch_to_names_and_back_under_load() {
         let name = cluster[index].dns_name();
         restart_with(&mut cluster, index, Some(&name));
         wait_for_host(&cluster[index], &name);
-        wait_until_healthy(&cluster);
+        cluster.all(Node::wait_healthy);
     }
     restart_with(&mut cluster, 0, Some("missing.test"));
     cluster[0].hint(ErrorCode::HostNotSwitched, "missing.test");
@@ -144,7 +139,7 @@ fn servers_switch_to_names_and_back_under_load() {
     restart_with(&mut cluster, 0, None);
     wait_for_host(&cluster[0], &address);
     restart_with(&mut cluster, 1, Some("node2.test"));
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     assert!(!cluster[0].has_code(ErrorCode::MemberCloned));
     assert_eq!(cluster.all(Node::member_id), ids);
     writer.stop().verify(&cluster[0].access());
@@ -174,7 +169,7 @@ fn clone_with_the_name_of_the_original_stops() {
 fn moved_servers_without_names_trust_each_other() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "500"));
     cluster.start_in_order();
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     cluster[0].stop();
     for (index, last) in [(1, 12), (2, 13)] {
         cluster[index].stop();
@@ -187,7 +182,7 @@ fn moved_servers_without_names_trust_each_other() {
         cluster[index].start();
     }
     cluster[0].start_ready();
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     for node in &cluster.nodes()[1..] {
         assert!(!node.has_code(ErrorCode::ServerNotTrusted), "{}", node.log_since_start());
         assert_eq!(node.log_since_start().matches("checking that it is not a clone").count(), 1);
@@ -202,7 +197,7 @@ fn moved_servers_without_names_trust_each_other() {
 fn server_moves_while_the_leader_has_an_address_that_it_does_not_know() {
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "0"));
     cluster.start_ready();
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     for (index, last) in [(2, 13), (1, 12)] {
         cluster[index].stop();
         cluster[index].move_to(last);
@@ -220,7 +215,7 @@ fn server_switches_to_its_name_after_another_server_has_moved() {
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "0"));
     let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.start_ready();
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     // Let node3 record an address of node2 that will stop responding.
     cluster[1].stop();
     cluster[1].move_to(11);
@@ -228,7 +223,7 @@ fn server_switches_to_its_name_after_another_server_has_moved() {
     let record = cluster[2].server_dir().join("cluster.json");
     let control_url = format!("https://127.0.0.11:{}", cluster[1].ports.supervisor());
     eventually("the record", || std::fs::read_to_string(&record).ok()?.contains(&control_url).then_some(()));
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     cluster[2].stop();
     cluster[1].stop();
     cluster[1].move_to(12);
@@ -251,7 +246,7 @@ fn rolling_restart_fails_if_a_server_cannot_switch() {
     let mut cluster = Cluster::founding(&Etcd::usual(), 3);
     let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.start_ready();
-    wait_until_healthy(&cluster);
+    cluster.all(Node::wait_healthy);
     std::fs::write(cluster[1].config_path(), "advertise-host: missing.test\n").unwrap();
     cluster[0].quorate(&["rolling-restart"]).fails(ErrorCode::HostNotSwitched, &["missing.test"]);
     cluster.all_mut(Node::wait_ready);

@@ -73,7 +73,7 @@ fn missing_identity_pauses_nothing() {
 
     node.start_ready();
     let name = save(&node);
-    eventually("a healthy server", || (node.status().code == Some(0)).then_some(()));
+    node.wait_healthy();
     assert!(node.status_json()["warnings"].to_string().contains(&key.identity()));
     snapshots(&node, &format!("get {name} {SECRET_KEY}")).fails(ErrorCode::SnapshotKeyMissing, &[&key.identity()]);
 

@@ -488,6 +488,12 @@ impl Node {
         self.quorate(&["status", "-o", "json"])
     }
 
+    /// Waits until `quorate status` exits with 0.
+    #[track_caller]
+    pub fn wait_healthy(&self) {
+        eventually("a healthy server", || (self.status().code == Some(0)).then_some(()));
+    }
+
     /// Returns whether the server is ready for clients, which means that it is healthy or degraded.
     pub fn is_serving(&self) -> bool {
         self.http_get("/readyz").is_some_and(|(code, _)| code == 200)

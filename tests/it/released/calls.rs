@@ -141,7 +141,7 @@ impl Transcript {
 
 fn wait_healthy(cluster: &Cluster) {
     cluster.all(|node| wait_for_voters(node, 3));
-    cluster.all(|node| eventually("a healthy server", || (node.status().code == Some(0)).then_some(())));
+    cluster.all(Node::wait_healthy);
 }
 
 fn run_script(executable: &Path) -> Transcript {

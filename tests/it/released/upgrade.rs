@@ -37,7 +37,7 @@ fn servers_switch_to_names_during_a_rolling_upgrade() {
         node.executable = kit::executable();
         node.args.push(format!("--advertise-host={}", node.dns_name()));
         node.start_ready();
-        kit::eventually("a healthy server", || (node.status().code == Some(0)).then_some(()));
+        node.wait_healthy();
     }
     let ledger = writer.stop();
 
@@ -54,7 +54,7 @@ fn servers_switch_to_names_during_a_rolling_upgrade() {
             node.executable.clone_from(&executable);
             node.args.retain(|arg| !arg.starts_with("--advertise-host"));
             node.start_ready();
-            kit::eventually("a healthy server", || (node.status().code == Some(0)).then_some(()));
+            node.wait_healthy();
         }
     }
     ledger.verify(&cluster[0].access());
@@ -176,7 +176,7 @@ fn upgrade(cluster: &mut Cluster, index: usize) {
     cluster[index].stop();
     cluster[index].executable = kit::executable();
     cluster[index].start_ready();
-    cluster.all(|node| kit::eventually("a healthy server", || (node.status().code == Some(0)).then_some(())));
+    cluster.all(Node::wait_healthy);
 }
 
 #[test]
