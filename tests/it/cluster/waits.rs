@@ -156,3 +156,20 @@ fn founders_with_the_token_of_another_cluster_say_so() {
     }
     cluster.stop();
 }
+
+/// Regression test: a founder with the right token was only advised to print the token of a cluster that did not exist.
+#[test]
+fn founder_is_advised_to_compare_the_tokens() {
+    let mut cluster = Cluster::founding(&Etcd::usual(), 2);
+    let url = cluster[1].control_url();
+
+    // A server that is not in its own list waits to join, so it keeps running until the founder has asked it.
+    replace(&mut cluster[1], "token", "a-mistyped-password");
+    let unreachable = format!("https://127.0.0.99:{}", cluster[0].ports.supervisor());
+    replace(&mut cluster[1], "server", &unreachable);
+    cluster[1].start();
+    cluster[1].wait_event("join-waiting", &[]);
+
+    cluster[0].run_server().fails(ErrorCode::WrongToken, &[&url, "the same token on every server"]);
+    cluster[1].stop();
+}

@@ -355,9 +355,25 @@ async fn query_founders(
 
     match final_obstacle(&obstacles) {
         Some(last) if !seen.iter().any(|(_, seen)| matches!(seen, PeerFounderState::HasCluster)) => {
-            Err(failures.swap_remove(last).into())
+            Err(founding_failure(failures.swap_remove(last)))
         }
         _ => Ok(seen),
+    }
+}
+
+/// Converts the error that ends the negotiation. A server that rejects the token may have no cluster either, in which
+/// case its own token may be the wrong one.
+fn founding_failure(error: RemoteError) -> AppError {
+    let report = ErrorReport::of(&error);
+    match &report.next {
+        Some(next) if report.code == ErrorCode::WrongToken => {
+            let next = format!(
+                "if the cluster has not formed yet, configure the same token on every server, and restart them all. \
+                 Otherwise, {next}"
+            );
+            report.with_next(next).into()
+        }
+        _ => error.into(),
     }
 }
 
