@@ -27,14 +27,21 @@ pub(super) const PROBE_KEY: &str = "health";
 pub enum ClientError {
     #[error("cannot read {}", path.display())]
     Certificate { path: PathBuf, source: io::Error },
-    /// etcd returned an error, or the connection failed.
+    /// etcd returned an error, or the connection failed. The inner error is not reported as a cause, because it only
+    /// repeats the message as a dump of gRPC's internals.
     #[error("{}", root_cause_line(.0))]
-    Etcd(#[from] etcd_client::Error),
+    Etcd(etcd_client::Error),
     /// A read did not return a write that etcd had acknowledged.
     #[error("etcd did not return a write that it had acknowledged")]
     WriteNotPersisted,
     #[error("etcd did not respond in time")]
     Timeout,
+}
+
+impl From<etcd_client::Error> for ClientError {
+    fn from(error: etcd_client::Error) -> Self {
+        Self::Etcd(error)
+    }
 }
 
 impl ClientError {
@@ -526,6 +533,14 @@ pub(super) fn alarm_names(errors: &[String]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn grpc_error_is_reported_once() {
+        let status = tonic::Status::unavailable("etcdserver: no leader");
+        let error = ClientError::from(etcd_client::Error::GRpcStatus(status));
+
+        assert_eq!(quorate_base::error::ErrorReport::of(&error).to_string(), "etcdserver: no leader");
+    }
 
     #[test]
     fn alarms_are_named() {
