@@ -339,7 +339,7 @@ fn no_quorum_problem(down: &[&ObservedServer], invocation: &CliInvocation) -> He
         Some(look) if down.iter().all(|server| matches!(server.launcher, LauncherReachability::Waits)) => (
             format!("{names} {} not started etcd", in_words("is running but has", "are running but have")),
             format!(
-                "check what {waiting} for: {look}. If {waiting} for this server because of missing or older data, \
+                "check what {waiting} for {look}. If {waiting} for this server because of missing or older data, \
                  reset this server so that the other servers can join it: {reset}",
                 waiting = in_words("it is waiting", "they are waiting")
             ),

@@ -25,7 +25,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
             None if archive.timeline.is_none() => "not checked yet".to_owned(),
             None => earlier.map_or_else(
                 || "nothing is known to be restorable yet".to_owned(),
-                |from| format!("so far, only earlier timelines can be restored, back to {from}"),
+                |from| format!("so far, only earlier timelines are known to be restorable, back to {from}"),
             ),
         };
     };

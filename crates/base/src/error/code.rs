@@ -694,7 +694,7 @@ codes! {
         was saved, because quorate never falls back to an unprotected backup.",
         "Follow the message. If the token is easy to guess, replace it with `quorate token rotate`.";
     BackupKeyOnlyHere "backup-key-only-here" Failed
-        "Backups are encrypted with a generated token that may exist only on the servers. If the servers are lost, \
+        "Backups are encrypted with a token that may exist only on the servers. If the servers are lost, \
         nobody can decrypt the backups.",
         "Run `quorate token show` and store the token somewhere safe, or add a spare key with \
         `etcd-snapshot-recipients-file`.";

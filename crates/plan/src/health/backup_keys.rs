@@ -25,8 +25,8 @@ pub(super) fn assess(seen: &ServerFacts) -> impl Iterator<Item = HealthProblem> 
     });
 
     let only_here = seen.is_backup_key_only_here.then(|| {
-        let message = "backups are encrypted with a generated token that may exist only on the servers, so they \
-                       cannot be recovered if the servers are lost";
+        let message = "backups are encrypted with a token that may exist only on the servers, so they cannot be \
+                       recovered if the servers are lost";
         let next = advise("print the token, and store it somewhere safe", seen.invocation.action(&["token", "show"]));
         problem(Degraded, ErrorCode::BackupKeyOnlyHere, message.to_owned(), next)
     });

@@ -176,7 +176,7 @@ pub fn health_rows(status: &ServerStatus) -> Vec<CheckRow> {
     rows.push(match health.snapshot.as_ref().or(health.upload.as_ref()) {
         Some(last) => CheckRow::ok("snapshots", format!("the newest good snapshot was taken {}", ago(&last.created))),
         None if health.has_backup() => CheckRow::ok("snapshots", "the archive of changes has its own snapshot"),
-        None => CheckRow::note("snapshots", "there is no backup yet", with_given_flags("quorate backup")),
+        None => CheckRow::note("snapshots", "no backup has been found yet", with_given_flags("quorate backup")),
     });
     if status.snapshots.is_scheduled == Some(false) {
         let next = "remove etcd-disable-snapshots, or schedule snapshots elsewhere";

@@ -14,19 +14,24 @@ impl Catalog {
     /// Names a timeline, its servers, and how it began.
     #[must_use]
     pub fn describe_timeline(&self, timeline: &Timeline) -> String {
-        format!("timeline {timeline}{}", self.describe_origin(timeline))
+        let events = self.origin_events(timeline);
+        let events = if events.is_empty() { String::new() } else { format!(", which {}", events.join(", and ")) };
+        escape_control(&format!("timeline {timeline}{}{events}", self.describe_servers(timeline)))
     }
 
     /// Like [`Self::describe_timeline`], but without the ID. Returns `None` unless `timeline` is in the only history.
     #[must_use]
     pub fn describe_only_cluster(&self, timeline: &Timeline) -> Option<String> {
         let is_only = matches!(self.graph.histories().as_slice(), [only] if only.contains(timeline));
-        let origin = self.describe_origin(timeline);
-        (is_only && !origin.is_empty()).then(|| format!("the cluster{origin}"))
+
+        let servers = self.server_names(timeline).map(|names| format!("includes {names}"));
+        let clauses: Vec<String> = servers.into_iter().chain(self.origin_events(timeline)).collect();
+        (is_only && !clauses.is_empty())
+            .then(|| escape_control(&format!("the cluster that {}", clauses.join(", and "))))
     }
 
-    /// Returns the words that follow the name of a timeline.
-    fn describe_origin(&self, timeline: &Timeline) -> String {
+    /// Returns clauses that say how `timeline` began, such as "was created at 12:00".
+    fn origin_events(&self, timeline: &Timeline) -> Vec<String> {
         let summary = self.graph.summary(timeline);
         let fork = summary.divergences.iter().find(|record| record.parent.is_some());
 
@@ -52,19 +57,22 @@ impl Catalog {
         } else if let Some((ms, node)) = own_move {
             events.push(format!("was started on another machine, as {node}, at {}", zoned_second(ms)));
         }
-
-        let events = if events.is_empty() { String::new() } else { format!(", which {}", events.join(", and ")) };
-        escape_control(&format!("{}{events}", self.describe_servers(timeline)))
+        events
     }
 
     /// Names the servers of `timeline`, to follow a noun.
     fn describe_servers(&self, timeline: &Timeline) -> String {
+        self.server_names(timeline).map(|names| format!(" of {names}")).unwrap_or_default()
+    }
+
+    /// Lists the servers that have left records of `timeline`. The cluster may have more servers.
+    fn server_names(&self, timeline: &Timeline) -> Option<String> {
         let nodes = self.graph.summary(timeline).nodes.iter().map(String::as_str);
         let nodes: Vec<&str> = nodes.filter(|node| !node.is_empty()).collect();
         match nodes.as_slice() {
-            [] => String::new(),
-            all if all.len() > MAX_NAMED => format!(" of {} and others", all[..MAX_NAMED].join(", ")),
-            all => format!(" of {}", all.join(", ")),
+            [] => None,
+            all if all.len() > MAX_NAMED => Some(format!("{} and others", all[..MAX_NAMED].join(", "))),
+            all => Some(all.join(", ")),
         }
     }
 

@@ -387,9 +387,10 @@ fn missing_path_error(path: &Path) -> LocateError {
         Err(_) => Vec::new(),
     };
     let hint = select::similar_name(&word, siblings.iter().map(String::as_str))
-        .map(|name| format!("did you mean {}?", escape_control(&parent.join(name).display().to_string())));
+        .map(|name| format!("did you mean {}?", escape_control(&parent.join(name).display().to_string())))
+        .unwrap_or_else(|| "check the path.".to_owned());
     let places = vec![escape_control(&parent.display().to_string())];
-    LocateError::NotFound { name: escape_control(&word), places, hint, list: LIST_COMMAND }
+    LocateError::NotFound { name: escape_control(&word), places, hint: Some(hint), list: LIST_COMMAND }
 }
 
 #[cfg(test)]
