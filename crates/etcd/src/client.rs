@@ -27,8 +27,8 @@ pub(super) const PROBE_KEY: &str = "health";
 pub enum ClientError {
     #[error("cannot read {}", path.display())]
     Certificate { path: PathBuf, source: io::Error },
-    /// etcd returned an error, or the connection failed. The inner error is not reported as a cause, because it only
-    /// repeats the message as a dump of gRPC's internals.
+    /// etcd returned an error, or the connection failed. The message includes the innermost cause. The inner error is
+    /// not reported as another cause, because it prints a dump of gRPC's internals.
     #[error("{}", root_cause_line(.0))]
     Etcd(etcd_client::Error),
     /// A read did not return a write that etcd had acknowledged.
@@ -98,15 +98,24 @@ fn root_cause_line(error: &etcd_client::Error) -> String {
     let bottom = causes(error).last();
     let text = match (error, bottom) {
         (_, Some(bottom)) => bottom.to_string(),
-        (etcd_client::Error::GRpcStatus(status), None) => {
-            // The message for a failed connection is only "tcp connect error", so prefer the operating system's error.
-            let mut io_errors = causes(status).filter_map(|cause| cause.downcast_ref::<io::Error>());
-            let os_error = io_errors.find(|cause| cause.raw_os_error().is_some());
-            os_error.map_or_else(|| status.message().to_owned(), ToString::to_string)
-        }
+        (etcd_client::Error::GRpcStatus(status), None) => describe_status(status),
         (other, None) => other.to_string(),
     };
     quorate_base::text::escape_control(text.lines().next().unwrap_or_default())
+}
+
+/// Describes a gRPC status. The message for a failed connection is as vague as "transport error", so it needs a cause.
+fn describe_status(status: &tonic::Status) -> String {
+    let mut io_errors = causes(status).filter_map(|cause| cause.downcast_ref::<io::Error>());
+    if let Some(os_error) = io_errors.find(|cause| cause.raw_os_error().is_some()) {
+        return os_error.to_string();
+    }
+
+    let message = status.message();
+    match causes(status).last().map(ToString::to_string) {
+        Some(cause) if !message.contains(&cause) => format!("{message}: {cause}"),
+        _ => message.to_owned(),
+    }
 }
 
 /// Describes why etcd is not responding. The usual message for a timeout would only repeat that it is not.
@@ -540,6 +549,20 @@ mod tests {
         let error = ClientError::from(etcd_client::Error::GRpcStatus(status));
 
         assert_eq!(quorate_base::error::ErrorReport::of(&error).to_string(), "etcdserver: no leader");
+    }
+
+    #[test]
+    fn failed_connection_is_reported_with_its_cause() {
+        for (cause, expected) in [
+            (io::Error::other("certificate expired"), "transport error: certificate expired"),
+            (io::Error::other("transport error"), "transport error"),
+            (io::Error::from_raw_os_error(111), "Connection refused (os error 111)"),
+        ] {
+            let mut status = tonic::Status::unavailable("transport error");
+            status.set_source(std::sync::Arc::new(cause));
+
+            assert_eq!(ClientError::from(etcd_client::Error::GRpcStatus(status)).to_string(), expected);
+        }
     }
 
     #[test]
