@@ -470,9 +470,9 @@ fi
 systemctl daemon-reload
 is_true "$skip_enable" || systemctl --quiet enable "$unit"
 if is_true "$skip_start"; then
-    start=start
-    ! is_true "$skip_enable" || start='enable --now'
-    say "the service was not started, because INSTALL_QUORATE_SKIP_START is set; to start it, run: systemctl $start quorate-server"
+    next='to start it, run: systemctl start'
+    ! is_true "$skip_enable" || next='to enable and start it, run: systemctl enable --now'
+    say "the service was not started, because INSTALL_QUORATE_SKIP_START is set; $next quorate-server"
     exit 0
 fi
 state=$(systemctl show -p ActiveState --value "$unit")
