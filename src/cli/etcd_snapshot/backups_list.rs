@@ -243,7 +243,7 @@ fn to_text(
         }
     } else if !item.servers.is_empty() && catalog.viewer.timeline.as_ref() != Some(&item.timeline) {
         let servers: Vec<&str> = item.servers.iter().map(String::as_str).collect();
-        text += &labelled_row("from", &escape_control(&format!("the cluster that includes {}", listed(&servers))));
+        text += &labelled_row("from", &escape_control(&format!("the cluster backed up by {}", listed(&servers))));
     }
 
     let shortfall = catalog.newest(history).and_then(|one| catalog.shortfall(history, &one.point, "this state"));

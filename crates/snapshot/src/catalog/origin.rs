@@ -23,11 +23,16 @@ impl Catalog {
     #[must_use]
     pub fn describe_only_cluster(&self, timeline: &Timeline) -> Option<String> {
         let is_only = matches!(self.graph.histories().as_slice(), [only] if only.contains(timeline));
+        let events = self.origin_events(timeline).join(" and ");
 
-        let servers = self.server_names(timeline).map(|names| format!("includes {names}"));
-        let clauses: Vec<String> = servers.into_iter().chain(self.origin_events(timeline)).collect();
-        (is_only && !clauses.is_empty())
-            .then(|| escape_control(&format!("the cluster that {}", clauses.join(", and "))))
+        let text = match self.server_names(timeline) {
+            _ if !is_only => return None,
+            None if events.is_empty() => return None,
+            None => format!("the cluster that {events}"),
+            Some(names) if events.is_empty() => format!("the cluster backed up by {names}"),
+            Some(names) => format!("the cluster that {events}, as backed up by {names}"),
+        };
+        Some(escape_control(&text))
     }
 
     /// Returns clauses that say how `timeline` began, such as "was created at 12:00".

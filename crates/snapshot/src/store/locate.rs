@@ -386,9 +386,10 @@ fn missing_path_error(path: &Path) -> LocateError {
         Ok(paths) => paths.iter().filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned())).collect(),
         Err(_) => Vec::new(),
     };
-    let hint = select::similar_name(&word, siblings.iter().map(String::as_str))
-        .map(|name| format!("did you mean {}?", escape_control(&parent.join(name).display().to_string())))
-        .unwrap_or_else(|| "check the path.".to_owned());
+    let hint = match select::similar_name(&word, siblings.iter().map(String::as_str)) {
+        Some(name) => format!("did you mean {}?", escape_control(&parent.join(name).display().to_string())),
+        None => "check the path.".to_owned(),
+    };
     let places = vec![escape_control(&parent.display().to_string())];
     LocateError::NotFound { name: escape_control(&word), places, hint: Some(hint), list: LIST_COMMAND }
 }
