@@ -158,7 +158,7 @@ pub fn downloads(node: &Node, endpoint: &str, name: &str) {
 /// data. Returns the log and the peak anonymous memory.
 fn dry_run(node: &Node, url: &str) -> (String, u64) {
     let mut command = node.server_command();
-    command.args(["--cluster-reset", &format!("--cluster-reset-restore-path={url}"), "--dry-run"]);
+    command.args(["--cluster-reset", &format!("--cluster-reset-restore-path={url}"), "--dry-run", "--verbose"]);
     let log = node.dir.path().join("dry.err");
     command.env("TMPDIR", node.dir.path()).stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap());
     let mut child = command.spawn().unwrap();
