@@ -22,14 +22,15 @@ use quorate_plan::cluster_health::{
 };
 use quorate_plan::command::CliInvocation;
 use quorate_plan::condition::{HealthCondition, HealthProblem};
+use quorate_plan::incident::ELECTION_WINDOW;
 use quorate_plan::member_faults::MemberFaults;
 use quorate_plan::membership::{ClusterSize, ListedMember, Member, MemberRole, member_number};
 
 use crate::cluster::directory::REFRESH_TIMEOUT;
 use crate::cluster::read_probe;
 use crate::cluster::service::ClusterService;
+use crate::etcd_metrics;
 use crate::members::view::MembershipView;
-use crate::{etcd_metrics, incidents};
 
 /// The usual timeout for connecting to a launcher, and for each request to it.
 const LAUNCHER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -146,9 +147,14 @@ impl PollHistory {
     }
 }
 
+/// Returns how long a problem's evidence counts. Tests that cause many elections set it to zero.
+pub(crate) fn problem_window() -> Duration {
+    faults::tunable("QUORATE_TEST_INCIDENT_WINDOW_MS", ELECTION_WINDOW)
+}
+
 /// Returns false in tests that expect a healthy cluster, because their shared processor delays requests.
 fn counts_late_requests() -> bool {
-    !incidents::problem_window().is_zero()
+    !problem_window().is_zero()
 }
 
 /// Checks whether the local etcd has a leader. Returns `None` if that is unknown, or if etcd has only just started.

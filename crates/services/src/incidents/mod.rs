@@ -16,12 +16,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_base::{clock, faults};
 use quorate_plan::condition::HealthProblem;
-use quorate_plan::incident::{self, ClusterEvidence, ELECTION_WINDOW, Incident, ServerEvidence};
+use quorate_plan::incident::{self, ClusterEvidence, Incident, ServerEvidence};
 use quorate_plan::membership::Member;
 use tokio::sync::oneshot;
 
 pub use self::journal::{IncidentJournal, stored_evidence};
 use self::recorder::Recorder;
+use crate::cluster::poll::problem_window;
 use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
 use crate::database_lock::DatabaseLock;
@@ -49,11 +50,6 @@ pub struct IncidentService {
     thread: Mutex<Option<RecorderThread>>,
     /// The last evidence of each other member, by its ID. It keeps explaining earlier incidents during an outage.
     others: Mutex<BTreeMap<String, ServerEvidence>>,
-}
-
-/// Returns how long a problem's evidence counts. Tests that cause many elections set it to zero.
-pub(crate) fn problem_window() -> Duration {
-    faults::tunable("QUORATE_TEST_INCIDENT_WINDOW_MS", ELECTION_WINDOW)
 }
 
 impl IncidentService {
