@@ -23,10 +23,12 @@ impl Catalog {
     #[must_use]
     pub fn describe_only_cluster(&self, timeline: &Timeline) -> Option<String> {
         let is_only = matches!(self.graph.histories().as_slice(), [only] if only.contains(timeline));
-        let events = self.origin_events(timeline).join(" and ");
+        if !is_only {
+            return None;
+        }
 
+        let events = self.origin_events(timeline).join(" and ");
         let text = match self.server_names(timeline) {
-            _ if !is_only => return None,
             None if events.is_empty() => return None,
             None => format!("the cluster that {events}"),
             Some(names) if events.is_empty() => format!("the cluster backed up by {names}"),
