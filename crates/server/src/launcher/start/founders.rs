@@ -119,7 +119,7 @@ fn describe_unknown_role(listed: &[ProbedUrl<ServerUrl>], failures: &[(ServerUrl
     };
     let silent = failures.iter().map(|(url, error)| {
         let report = ErrorReport::of(error);
-        format!("; no response from {url} ({})", report.because_line().unwrap_or(report.message))
+        format!("; no usable response from {url} ({})", report.because_line().unwrap_or(report.message))
     });
     format!("{what}, and no other listed server has a cluster yet{}", silent.collect::<String>())
 }
@@ -319,7 +319,7 @@ fn describe_unreachable(seen: &[(ServerUrl, PeerFounderState)]) -> Option<String
         .collect();
     let empty = seen.iter().filter(|(_, seen)| matches!(seen, PeerFounderState::WithoutCa));
     let mut parts: Vec<String> = empty.map(|(url, _)| format!("{url} has no data either")).collect();
-    parts.extend((!silent.is_empty()).then(|| format!("no response from {}", silent.join(", "))));
+    parts.extend((!silent.is_empty()).then(|| format!("no usable response from {}", silent.join(", "))));
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 
