@@ -32,8 +32,13 @@ impl World {
         if self.cluster[node].is_started() {
             return;
         }
-        // A CA rotation changes the hash in the token, and the error tells the operator to copy the token again.
-        if self.cluster[node].log_since_start().contains(ErrorCode::WrongCaHash.name())
+
+        // A rotation can change the token's hash or password after the operator has copied it, and both errors advise
+        // copying it again. A server that has kept its disk must get the new password without the operator.
+        let log = self.cluster[node].log_since_start();
+        let is_replacement = !self.cluster[node].server_dir().join("cluster.json").exists();
+        let has_old_password = is_replacement && log.contains(ErrorCode::WrongToken.name());
+        if (log.contains(ErrorCode::WrongCaHash.name()) || has_old_password)
             && let Some(serving) = self.cluster.nodes().iter().position(|one| one.is_started() && one.is_serving())
         {
             self.configure_replacement(node, serving);
