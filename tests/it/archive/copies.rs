@@ -35,6 +35,15 @@ pub(super) fn write(node: &Node, count: usize, value: &str) -> i64 {
     (0..count).map(|_| put(node, "key", value)).max().unwrap()
 }
 
+/// Takes a backup on a server whose disk lacks the snapshots that another copy of it has uploaded. A snapshot's name
+/// ends with its second, and the bucket would reject a name from a second that the other copy has used.
+pub(super) fn back_up_after_other_copy(node: &Node, store: &Store) {
+    let second_of = |name: &String| name.strip_prefix("on-demand-")?.rsplit('-').next()?.parse::<i64>().ok();
+    let newest = store.objects("prod").iter().filter_map(second_of).max().unwrap();
+    eventually("an unused second", || (chrono::Utc::now().timestamp() > newest).then_some(()));
+    node.quorate(&["backup"]).succeeds();
+}
+
 pub(super) fn timeline(node: &Node) -> String {
     node.status_json()["archive"]["timeline"].as_str().unwrap().to_owned()
 }
@@ -231,7 +240,7 @@ fn image_without_streaming_prunes_nothing_until_the_loss_is_accepted() {
         let store = Store::start();
         let mut node = rolled_back(&store, &format!("{}{option}: false\n", store.config()), false);
         let snapshots = || store.objects("prod").iter().filter(|name| name.starts_with("on-demand")).count();
-        node.quorate(&["backup"]).succeeds();
+        back_up_after_other_copy(&node, &store);
         node.quorate(&["etcd-snapshot", "prune", "--keep-last=1"]).succeeds();
         assert_eq!(snapshots(), 3, "{option}");
         node.abandon_conflicts(ErrorCode::EtcdWentBack);

@@ -5,7 +5,9 @@ use std::fs;
 use quorate_base::error::ErrorCode;
 
 use super::bucket::{copy_dir, uploading_config, wait_uploaded};
-use super::copies::{assert_restore_asks, in_bucket, machine, original_and_copy, resume, timeline, write};
+use super::copies::{
+    assert_restore_asks, back_up_after_other_copy, in_bucket, machine, original_and_copy, resume, timeline, write,
+};
 use crate::cluster::wrong_data::save;
 use crate::kit::s3::Store;
 use crate::kit::{Node, TOKEN, eventually};
@@ -136,7 +138,7 @@ fn abandoned_move_forks_nothing() {
         wait_surveyed(&original);
         assert!(!warns_of_move(&original), "only a copy may confirm its move");
         write(&original, 1, value);
-        original.quorate(&["backup"]).succeeds();
+        back_up_after_other_copy(&original, &store);
         wait_uploaded(&original);
 
         original.status().succeeds();
@@ -165,7 +167,7 @@ fn copy_that_backs_up_a_write_is_noticed_by_an_original_that_is_ahead() {
 
     original.start_ready();
     original.hint(ErrorCode::SnapshotAmbiguous, "backups abandon");
-    original.quorate(&["backup"]).succeeds();
+    back_up_after_other_copy(&original, &store);
     original.stop();
     assert_restore_asks(&store, &[]);
 }
@@ -190,7 +192,7 @@ fn copy_that_is_ahead_notices_a_snapshot_of_its_original() {
     original.kill_launcher();
 
     copy.hint(ErrorCode::SnapshotAmbiguous, "backups abandon");
-    copy.quorate(&["backup"]).succeeds();
+    back_up_after_other_copy(&copy, &store);
     copy.stop();
     assert_restore_asks(&store, &[]);
 }
