@@ -2,7 +2,9 @@
 
 use std::fs;
 
+use quorate_base::clock;
 use quorate_base::error::ErrorCode;
+use quorate_plan::snapshot_name::taken_at;
 
 use super::bucket::{copy_dir, uploading, uploading_config, wait_uploaded};
 use super::{put, segments, wait_restorable};
@@ -38,9 +40,9 @@ pub(super) fn write(node: &Node, count: usize, value: &str) -> i64 {
 /// Takes a backup on a server whose disk lacks the snapshots that another copy of it has uploaded. A snapshot's name
 /// ends with its second, and the bucket would reject a name from a second that the other copy has used.
 pub(super) fn back_up_after_other_copy(node: &Node, store: &Store) {
-    let second_of = |name: &String| name.strip_prefix("on-demand-")?.rsplit('-').next()?.parse::<i64>().ok();
-    let newest = store.objects("prod").iter().filter_map(second_of).max().unwrap();
-    eventually("an unused second", || (chrono::Utc::now().timestamp() > newest).then_some(()));
+    let snapshots = store.objects("prod").into_iter().filter(|name| name.starts_with("on-demand-"));
+    let newest = snapshots.filter_map(|name| taken_at(&name)).max().unwrap();
+    eventually("an unused second", || (clock::unix_seconds(clock::now()) > newest).then_some(()));
     node.quorate(&["backup"]).succeeds();
 }
 

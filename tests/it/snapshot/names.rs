@@ -2,7 +2,9 @@
 
 use std::fs;
 
+use quorate_base::clock;
 use quorate_base::error::ErrorCode;
+use quorate_plan::snapshot_name::taken_at;
 
 use crate::kit::{Etcd, Node, eventually};
 use crate::snapshot::save::{list, path_of, save};
@@ -168,9 +170,8 @@ fn retention_follows_the_data_and_not_the_name_of_the_node() {
     node.wait_event("node-renamed", &["count=2", "old-host"]);
     assert_eq!(prune(&node, &[]), format!("{early} deleted\nkept 1, deleted 1\n"));
     // Names of two nodes may be of one second, which shows nothing about which is newer.
-    let second_of = |name: &str| name.rsplit('-').next().unwrap().parse::<i64>().unwrap();
-    let second = second_of(&late).max(second_of(&foreign));
-    eventually("the next second", || (chrono::Utc::now().timestamp() > second).then_some(()));
+    let second = taken_at(&late).unwrap().max(taken_at(&foreign).unwrap());
+    eventually("the next second", || (clock::unix_seconds(clock::now()) > second).then_some(()));
     let newest = name_of(&save(&node, &["--name=etcd-snapshot"]));
     assert_eq!(prune(&node, &[]), format!("{late} deleted\nkept 1, deleted 1\n"));
     let left: Vec<String> = list(&node).iter().map(name_of).collect();
