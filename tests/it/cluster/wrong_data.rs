@@ -76,7 +76,7 @@ pub fn assert_nobody_accused(cluster: &Cluster) {
 }
 
 /// Returns the status of the snapshot `name` in `store`, which is `--local` or `--s3`.
-fn status_of(node: &Node, store: &str, name: &str) -> Option<String> {
+pub fn status_of(node: &Node, store: &str, name: &str) -> Option<String> {
     let listing = json(node, &["ls", store]);
     let item = listing["items"].as_array()?.iter().find(|item| item["name"] == name)?;
     Some(item["status"].as_str()?.to_owned())

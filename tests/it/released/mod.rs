@@ -5,7 +5,10 @@ mod adopted;
 mod backups;
 mod calls;
 mod defaults;
+mod external;
 mod fork;
+mod imported_ca;
+mod marks;
 mod timelines;
 mod upgrade;
 

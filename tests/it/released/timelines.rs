@@ -1,4 +1,4 @@
-//! What 0.4.0 to 0.6.0 wrote still opens: timeline records, the settings that they save, and the data of etcd 3.6.
+//! What 0.4.0 to 0.7.0 wrote still opens: timeline records, the settings that they save, and the data of etcd 3.6.
 //! `tests/released/make.sh COMMIT timelines` creates the fixtures.
 //!
 //! The server in the fixtures was rolled back twice, and the second rollback was undone.
@@ -21,7 +21,7 @@ use crate::kit::s3::Store;
 use crate::kit::{Etcd, Node, TOKEN, eventually, files_under};
 use crate::recovery::new_machine::{bare_machine, restore_from};
 
-const COMMITS: [&str; 3] = ["91174759", "589f65bc", "a2f35463"];
+const COMMITS: [&str; 4] = ["91174759", "589f65bc", "a2f35463", "922786d1"];
 
 /// The contents of `server.json`.
 #[derive(Deserialize, Serialize)]
