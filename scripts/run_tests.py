@@ -47,8 +47,8 @@ MEMORY_DIR = Path("/dev/shm")
 MIN_MEMORY_BYTES = 6 << 30
 # The tests that match one of these patterns boot whole systems, so they run one at a time.
 SERIAL_GROUPS = [re.compile(r"it install::"), re.compile(r"containers (?!chart::)")]
-# Tests that cost this many CPU seconds start early, so that a run does not end with one of them on an idle machine.
-LONG_TEST_COST = 20
+# The memory that one compiler may need, in MiB. The Makefile has the same figure.
+COMPILER_MIB = 1800
 PR_SET_CHILD_SUBREAPER = 36
 # Debian and Ubuntu give this umask to a user who has a group of their own.
 ORDINARY_UMASK = 0o002
@@ -129,9 +129,22 @@ class CpuMeter:
 CPU_METER = CpuMeter()
 
 
+def build_environment() -> dict[str, str]:
+    """Returns the variables with which the Makefile runs cargo, so that the runner reuses what make has built."""
+    cargo_home = Path(os.environ.get("CARGO_HOME") or Path.home() / ".cargo")
+    jobs = subprocess.check_output([REPOSITORY / "packaging/jobs.sh", str(COMPILER_MIB)], text=True)
+    return os.environ | {
+        "PATH": f"{cargo_home / 'bin'}:{os.environ['PATH']}",
+        "CARGO_TARGET_DIR": str(REPOSITORY / "target"),
+        "CARGO_BUILD_JOBS": jobs.strip(),
+    }
+
+
 def build_and_list(cargo_args: Sequence[str]) -> Iterator[Test]:
     command = ["cargo", "test", "--locked", "--no-run", "--features=fault-injection", *cargo_args]
-    messages = subprocess.check_output([*command, "--message-format=json-render-diagnostics"], cwd=REPOSITORY)
+    command.append("--message-format=json-render-diagnostics")
+    messages = subprocess.check_output(command, cwd=REPOSITORY, env=build_environment())
+
     for message in map(json.loads, messages.splitlines()):
         if message.get("executable") and message["profile"]["test"]:
             executable, target = message["executable"], message["target"]
@@ -162,21 +175,10 @@ def select(tests: Sequence[Test], options: argparse.Namespace) -> list[Test]:
     return [test for test in tests if test in selected]
 
 
-def select_from_table(tests: Sequence[Test], table: TierTable, options: argparse.Namespace) -> Sequence[Test]:
-    if options.tier:
-        tests = [test for test in tests if table.includes(options.tier, test.path)]
-    if options.entry:
-        if unknown := set(options.entry) - {entry.pattern for entry in table.entries}:
-            sys.exit(f"run_tests: tests/tiers.txt has no entry '{unknown.pop()}'")
-        tests = [test for test in tests if (entry := table.entry_for(test.path)) and entry.pattern in options.entry]
-    return tests
-
-
 def start_order(test: Test, table: TierTable) -> tuple[bool, bool, bool, str]:
-    entry = table.entry_for(test.path)
+    """Long tests start early, so that a run does not end with one of them on an idle machine."""
     is_serial = any(group.match(str(test)) for group in SERIAL_GROUPS)
-    is_long = entry is not None and entry.count is not None and entry.cost >= LONG_TEST_COST * entry.count
-    return not is_serial, not is_long, test.is_unit, str(test)
+    return not is_serial, not table.is_long(test.path), test.is_unit, str(test)
 
 
 def names_integration_module(text: str) -> bool:
@@ -382,6 +384,8 @@ def test_environment() -> Iterator[None]:
     """Sets the variables that the tests inherit, and removes whatever the tests leave in their temporary directory."""
     # `cargo test` gets the same seed from .cargo/config.toml.
     os.environ.setdefault("PROPTEST_RNG_SEED", "17")
+    # Without this variable, a test that cannot run fails, because Rust's own harness would count it as passed.
+    os.environ["QUORATE_TEST_REPORTS_SKIPS"] = "1"
     # Dozens of etcd processes share the CPUs, so their threads would mostly spin and wake each other.
     os.environ.setdefault("GOMAXPROCS", "1")
     os.environ.setdefault("GOGC", "400")
@@ -408,10 +412,7 @@ def parse_options(args: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("filters", nargs="*", metavar="FILTER", help="a part of a name; a whole name also selects an ignored test")
     add("--tier", choices=TIERS, help="check tests/tiers.txt, and run this tier and the tiers below it")
-    add("--entry", action="append", metavar="PATTERN", help="run the tests of this entry of tests/tiers.txt")
     add("--check", action="store_true", help="only check tests/tiers.txt")
-    add("--record", action="store_true", help="update the entries of tests/tiers.txt whose tests all pass")
-    add("--cost-factor", type=float, default=1, metavar="N", help="for --record on a CPU that is N times as fast")
     add("--skip", action="append", default=[], metavar="FILTER", help="leave out the tests that match")
     add("--ignored", action="store_true", help="run only the ignored tests")
     add("--include-ignored", action="store_true", help="also run the ignored tests")
@@ -427,11 +428,10 @@ def parse_options(args: Sequence[str]) -> argparse.Namespace:
     options = parser.parse_intermixed_args(args)
     if options.jobs < 1:
         parser.error("--jobs must be at least 1")
-    names = options.entry or options.filters
     if options.tier or options.check:
         if options.cargo:
             parser.error("--tier and --check need all test executables, so omit --lib, --test and --release")
-    elif not options.cargo and names and all(map(names_integration_module, names)):
+    elif not options.cargo and options.filters and all(map(names_integration_module, options.filters)):
         options.cargo = ["--test=it"]
     return options
 
@@ -443,15 +443,15 @@ def main() -> int:
     try:
         table = TierTable.read(TIER_TABLE)
         tests = list(build_and_list(options.cargo))
-        paths = [test.path for test in tests if not test.is_ignored]
-        if options.check or (options.tier and not options.record):
-            table.check(paths)
+        if options.check or options.tier:
+            table.check([test.path for test in tests if not test.is_ignored])
     except (subprocess.CalledProcessError, TableError) as error:
         sys.exit(f"run_tests: {error}")
     if options.check:
-        print(table.summary())
         return 0
-    selected = select(select_from_table(tests, table, options), options)
+
+    in_tier = [test for test in tests if not options.tier or table.includes(options.tier, test.path)]
+    selected = select(in_tier, options)
     selected.sort(key=lambda test: start_order(test, table))
     print(f"running {len(selected)} tests", flush=True)
     results = []
@@ -466,12 +466,6 @@ def main() -> int:
             print(f"test {result.test.suite}::{result.test.name} ... {word} <{result.seconds:.1f}s>", flush=True)
             if result.outcome is Outcome.FAILED or options.show_output:
                 print(result.output, flush=True)
-        if options.record:
-            passed = (result for result in results if result.outcome is Outcome.PASSED)
-            costs = {result.test.path: result.cpu_seconds * options.cost_factor for result in passed}
-            updated = table.record(paths, costs)
-            TIER_TABLE.write_text(str(table))
-            print(f"\nUpdated the entries of tests/tiers.txt whose tests all passed: {updated}\n{table.summary()}")
         report(results, len(tests) - len(selected))
         if background and (output := background.wait()) is not None:
             print(f"{output}\nFAILED: {background.command}")
