@@ -40,6 +40,8 @@ pub mod faults;
 pub mod host;
 pub mod job;
 pub mod log_throttle;
+#[cfg(test)]
+mod needs_root;
 pub mod raft;
 pub mod random;
 pub mod secret;

@@ -155,9 +155,10 @@ mod tests {
 
     /// When etcd runs as a separate user, its data may be on another disk, behind a link.
     #[test]
+    #[cfg_attr(not(feature = "fault-injection"), ignore = "needs root: make test")]
     fn a_link_at_member_is_followed_to_data_of_etcds_user_only() {
-        if !nix::unistd::geteuid().is_root() {
-            return println!("\nSKIPPED: giving files away needs root");
+        if crate::needs_root::is_skipped() {
+            return;
         }
         let dir = tempfile::tempdir().unwrap();
         let user = SystemUser { name: "someone".into(), uid: 12345, gid: 23456 };

@@ -481,8 +481,9 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "fault-injection"), ignore = "needs root: make test")]
     fn a_user_of_etcds_own_gets_its_data_and_the_way_to_it_and_no_more() {
-        if own_uid() != 0 {
+        if crate::needs_root::is_skipped() {
             return;
         }
         let above = tempfile::tempdir().unwrap();

@@ -339,8 +339,9 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "fault-injection"), ignore = "needs root: make test")]
     fn another_user_leads_us_nowhere() {
-        if own_uid() != 0 {
+        if crate::needs_root::is_skipped() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();

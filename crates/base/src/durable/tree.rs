@@ -273,9 +273,10 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "fault-injection"), ignore = "needs root: make test")]
     fn what_is_handed_over_is_all_of_it_and_no_more() {
-        if !nix::unistd::geteuid().is_root() {
-            return println!("\nSKIPPED: giving files away needs root");
+        if crate::needs_root::is_skipped() {
+            return;
         }
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("data/member/wal")).unwrap();
