@@ -5,22 +5,39 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help run build dist release test-release docs pictures image test test-quick test-ci test-full test-all \
     lint lint-clippy lint-rust lint-scripts bench soak proof fuzz clean setup setup-test setup-lint ci-tools full-tools \
-    pinned-etcd etcd-3.4 matrix test-build embedded dist-test test-root pypi debian-tools conda \
-    outdated-etcd container-tools checker
+    setup-build setup-bench setup-dist setup-quick-test quick-executable pinned-etcd test-etcd matrix test-build \
+    embedded dist-test test-root pypi debian-tools conda outdated-etcd container-tools checker list-weekly
+
+# Stop before anything is downloaded or compiled.
+ifneq ($(shell uname -s),Linux)
+ifneq ($(filter-out help,$(MAKECMDGOALS)),)
+$(error quorate needs Linux. Run it in a container: docker run --rm -it --name quorate -v "$$PWD":/src \
+    -v quorate-target:/src/target -v quorate-data:/src/data -w /src rust:1.95.0-bookworm make $(MAKECMDGOALS))
+endif
+endif
 
 # If the setup has only just installed rustup, its directory is not on the PATH yet.
 export PATH := $(or $(CARGO_HOME),$(HOME)/.cargo)/bin:$(PATH)
+# Everything that is built or downloaded goes under target/, where the scripts and the tests look for it.
+override CARGO_TARGET_DIR := $(CURDIR)/target
+export CARGO_TARGET_DIR
+# The number of compilers that fit into the memory. An optimized build needs more memory for each.
+export RELEASE_JOBS := $(or $(RELEASE_JOBS),$(CARGO_BUILD_JOBS),$(shell packaging/jobs.sh 3000))
+export CARGO_BUILD_JOBS := $(or $(CARGO_BUILD_JOBS),$(shell packaging/jobs.sh 1800))
+build release bench proof: CARGO_BUILD_JOBS = $(RELEASE_JOBS)
+# Runs two targets at once. Their recipes clear MAKEFLAGS, or cargo would limit itself to make's two jobs.
+BESIDE = --no-print-directory -j2
 
-# Everything that is built or downloaded goes under target/.
 ETCDS := target/etcd
 # A release with known security flaws, for the tests of the warnings about them.
 OUTDATED_ETCD := 3.5.36
-# The directory with the etcd that `make run` embeds. Any supported version will do.
-EMBED ?= $(ETCDS)/any
 # The minor versions of etcd that `make build`, `make dist` and `make image` embed, which packaging/etcd.lock pins.
 PINNED := $(shell sed -n 's|^go.etcd.io/etcd/server/v3 v\(3\.[0-9]*\)\..*|\1|p' packaging/etcd.lock | sort -V)
-# Embeds the pinned versions in the executable $(1), with the zstd level $(2).
-EMBED_PINNED = packaging/embed.sh $(1) $(ETCDS)/$(firstword $(PINNED)) $(2) $(addprefix $(ETCDS)/,$(wordlist 2,9,$(PINNED)))
+# The version that most tests run. By default, it is the version that new clusters get.
+TEST_ETCD := $(or $(strip $(QUORATE_TEST_ETCD)),$(lastword $(PINNED)))
+# Embeds the directories $(3) in the executable $(1), with the zstd level $(2).
+EMBED_ETCDS = packaging/embed.sh $(1) $(firstword $(3)) $(2) $(wordlist 2,9,$(3))
+EMBED_PINNED = $(call EMBED_ETCDS,$(1),$(2),$(addprefix $(ETCDS)/,$(PINNED)))
 DATA ?= data
 # SOAK and FUZZ are durations in seconds. SAVES and MUTANTS are the numbers of snapshots that `make proof` tests.
 SOAK ?= 1800
@@ -31,11 +48,25 @@ FUZZ ?= 300
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 24
 
+# Selects the program without the fault-injection feature. There are no examples, but with that flag, cargo gives the
+# third-party crates the same features as in the tests, and so it compiles them only once.
+WITHOUT_FAULTS = --lib --examples
+
+# `make run` embeds the etcd in this directory instead of a pinned release.
+EMBED ?= $(if $(QUORATE_ETCD_RELEASE),$(ETCDS)/any)
+RUN_ETCDS = $(shell scripts/etcd-for-data.sh $(DATA) $(PINNED))
+
 run: setup ## Build quickly, embed etcd and start a server under ./data
-	scripts/fetch-etcd.sh any $(EMBED)
-	cargo build --profile quick --locked
-	packaging/embed.sh target/quick/quorate $(EMBED)
+	$(if $(EMBED),scripts/fetch-etcd.sh any $(EMBED))
+	$(MAKE) $(BESIDE) quick-executable $(if $(EMBED),,$(addprefix etcd-,$(RUN_ETCDS)))
+	cp --remove-destination target/quick/debug/quorate target/quick/quorate
+	$(call EMBED_ETCDS,target/quick/quorate,3,$(or $(EMBED),$(addprefix $(ETCDS)/,$(RUN_ETCDS))))
 	exec target/quick/quorate server --data-dir $(DATA)
+
+# Shares the compiled crates with the tests, but leaves their executable, target/debug/quorate, alone.
+quick-executable:
+	MAKEFLAGS= CARGO_BUILD_BUILD_DIR="$${CARGO_BUILD_BUILD_DIR:-$$CARGO_TARGET_DIR}" \
+	    cargo build --locked --profile test --target-dir target/quick --bins $(WITHOUT_FAULTS)
 
 # Keep local paths out of the executable, so that the build is reproducible.
 REMAP = $(CURDIR)=/quorate $(or $(CARGO_HOME),$(HOME)/.cargo)=/cargo
@@ -44,13 +75,13 @@ SAME_BYTES = RUSTFLAGS='$(addprefix --remap-path-prefix=,$(REMAP))' CFLAGS='$(ad
 LLD = $(wildcard $(shell rustc --print sysroot)/lib/rustlib/x86_64-unknown-linux-gnu/bin/gcc-ld/ld.lld)
 MERGE = -Clink-arg=-Wl,--icf=all,-O2
 
-build: setup pinned-etcd ## Build the release executable, including etcd: target/release/quorate
+build: setup-build pinned-etcd ## Build the release executable, including etcd: target/release/quorate
 	QUORATE_COMMIT=$$(git rev-parse HEAD 2>/dev/null || echo unknown) $(SAME_BYTES) \
 	    cargo rustc --release --locked --package quorate --bin quorate -- $(if $(LLD),$(MERGE))
 	$(call EMBED_PINNED,target/release/quorate,19)
 
-dist: build ## Build the tarball, the Debian package and their checksums in target/dist
-	packaging/setup.sh dist
+# The manual comes first, so that a problem with its tool shows before the long build.
+dist: setup-dist docs build ## Build the tarball, the Debian package (if apt exists) and their checksums in target/dist
 	packaging/dist.sh target/release/quorate target/dist
 
 release: ## Build the packages, the image and the chart for amd64 and arm64 in target/publish
@@ -78,9 +109,8 @@ test: test-$(TIER) ## Run the quick tests, the tests of CI with TIER=ci, or all 
 # In CI, a test fails instead of being skipped if a program or a permission is missing.
 RUN_TESTS = scripts/run_tests.py $(if $(CI),--forbid-skips)
 
-test-quick:
-	packaging/setup.sh quick
-	packaging/build-etcd.sh 3.5 $(ETCDS)/3.5
+test-quick: setup-quick-test
+	$(MAKE) $(BESIDE) test-build test-etcd
 	scripts/run_tests.py --tier quick
 	@echo 'To also test other etcd versions, databases, Kubernetes, the browser and the packages: make test ALL=1'
 
@@ -89,17 +119,13 @@ test-ci: LINTERS = lint-clippy
 test-full: LINTERS = lint-rust
 test-ci test-full: test-%: setup-test %-tools dist-test
 	python3 -B -m unittest discover --quiet -s scripts
-	scripts/run_tests.py --entry unit:: --ordinary-user
+	scripts/run_tests.py --lib --ordinary-user
 	$(RUN_TESTS) --tier $* $(if $(filter 1,$(LINT)),--meanwhile 'make $(LINTERS)')
 
 test-all: test-full
 
 ci-tools: matrix docs test-root pypi debian-tools container-tools checker
 full-tools: ci-tools outdated-etcd
-
-# Selects the program without the fault-injection feature, but keeps the features of its dependencies the same.
-# Otherwise, cargo would check the dependencies again, which takes minutes.
-WITHOUT_FAULTS = --lib --examples --features fail/failpoints
 
 lint: lint-rust lint-scripts ## Check formatting, clippy, rustdoc, dependencies and scripts, with warnings as errors
 
@@ -123,11 +149,11 @@ BENCHES ?= launch cluster snapshot restore recovery s3 archive accounting dashbo
 # The executable to measure. ONLY selects measurements within a benchmark.
 MEASURED ?= target/release/quorate
 
-bench: $(if $(filter target/release/quorate,$(MEASURED)),build) pinned-etcd etcd-3.4 conda ## Measure the result of make build beside etcd, etcdctl, kine, zip, age, openssl and rclone
-	packaging/setup.sh bench
+bench: setup-bench $(if $(filter target/release/quorate,$(MEASURED)),build) pinned-etcd etcd-3.4 conda ## Measure the result of make build beside etcd, etcdctl, kine, zip, age, openssl and rclone
 	$(if $(filter pods,$(BENCHES)),$(MAKE) container-tools)
 	$(if $(filter datastore,$(BENCHES)),scripts/fetch-kine.sh target/tools/kine || [ $$? = 3 ])
-	export QUORATE_TEST_EXECUTABLE=$(abspath $(MEASURED)) QUORATE_TEST_EMBEDDED=$(abspath $(MEASURED)); failed=; \
+	export QUORATE_TEST_EXECUTABLE=$(abspath $(MEASURED)) QUORATE_TEST_EMBEDDED=$(abspath $(MEASURED)); \
+	export QUORATE_TEST_REPORTS_SKIPS=1; failed=; \
 	for name in $(BENCHES); do \
 	    cargo bench --locked --profile driver --bench driver -- $$name $(ONLY) || failed="$$failed $$name"; \
 	done; \
@@ -144,12 +170,18 @@ SEEDED_TEST = QUORATE_TEST_SEED=$(SEED) $(RUN_TESTS) --time-limit 7200
 soak: ## Run the long scenarios, which takes hours (tests/README.md lists its parts)
 	$(MAKE) --no-print-directory --keep-going -j1 $(SOAK_PARTS)
 
+# Prints the arguments of each run of make in .github/workflows/weekly.yaml.
+list-weekly:
+	@printf '%s\n' $(filter-out soak-faults,$(SOAK_PARTS)) proof fuzz
+	@printf 'soak-faults QUORATE_TEST_ETCD=%s\n' $(PINNED)
+
 # Run the property tests and the simulation of a shared database with new seeds.
 soak-models: setup-test
 	PROPTEST_RNG_SEED=$(SEED) $(RUN_TESTS) --lib
 	QUORATE_TEST_SIMULATIONS=40 $(SEEDED_TEST) --lib --show-output simulation::
 
 # Run the enumerated and random disasters, and lose a server at every step of a restore.
+soak-faults: export QUORATE_TEST_DEFAULT_TIMING = 1
 soak-faults: $(SOAK_TOOLS)
 	$(SEEDED_TEST) --test it --ignored --show-output disaster::soak::
 	$(SEEDED_TEST) --test it --show-output nothing_acknowledged
@@ -244,7 +276,7 @@ proof: setup-test matrix ## Test MUTANTS damaged snapshots on real etcd, and com
 	QUORATE_SOAK_SAVES=$(SAVES) $(SAME_BYTES) $(RUN_TESTS) --time-limit 86400 --release --test it \
 	    copies_are_what_etcd_has --ignored --show-output --jobs 1
 
-fuzz: ## Fuzz the database, archive, log and segment parsers and the data directory builder for FUZZ seconds each
+fuzz: setup ## Fuzz the database, archive, log and segment parsers and the data directory builder for FUZZ seconds each
 	scripts/cargo-tool.sh cargo-fuzz
 	for reader in bolt archive edit log segment; do \
 	    mkdir -p target/fuzz/corpus/$$reader; \
@@ -255,6 +287,18 @@ fuzz: ## Fuzz the database, archive, log and segment parsers and the data direct
 setup:
 	packaging/setup.sh run
 
+setup-build:
+	packaging/setup.sh build
+
+setup-bench:
+	packaging/setup.sh bench
+
+setup-dist:
+	packaging/setup.sh dist
+
+setup-quick-test:
+	packaging/setup.sh quick
+
 setup-test:
 	packaging/setup.sh test
 
@@ -262,18 +306,21 @@ setup-lint:
 	packaging/setup.sh lint
 
 pinned-etcd: setup
-	for minor in $(PINNED); do packaging/build-etcd.sh $$minor $(ETCDS)/$$minor; done
+	$(MAKE) --no-print-directory $(addprefix etcd-,$(PINNED))
 
 # The tests run the pinned versions of etcd, and any release of the other supported versions. If a version is not
 # available, its tests are skipped. Sharing the toolchain and settings of the pinned builds saves compiling Go's standard
 # library again.
 FETCH_ETCD = PATH="$(CURDIR)/target/tools/go/bin:$$PATH" CGO_ENABLED=0 scripts/fetch-etcd.sh
 
-etcd-3.4:
-	$(FETCH_ETCD) 3.4 $(ETCDS)/3.4 || [ $$? = 3 ]
+etcd-3.%:
+	$(if $(filter 3.$*,$(PINNED)),packaging/build-etcd.sh 3.$* $(ETCDS)/3.$*,$(FETCH_ETCD) 3.$* $(ETCDS)/3.$* || [ $$? = 3 ])
 
-matrix: pinned-etcd etcd-3.4
-	$(FETCH_ETCD) 3.7 $(ETCDS)/3.7 || [ $$? = 3 ]
+test-etcd: etcd-$(TEST_ETCD)
+	@[ -x $(ETCDS)/$(TEST_ETCD)/etcd ] || { echo 'The tests need etcd $(TEST_ETCD). Check QUORATE_TEST_ETCD.' >&2; exit 1; }
+
+matrix: pinned-etcd
+	$(MAKE) --no-print-directory etcd-3.4 etcd-3.7
 
 outdated-etcd: pinned-etcd
 	$(FETCH_ETCD) $(OUTDATED_ETCD) $(ETCDS)/outdated || [ $$? = 3 ]
@@ -286,11 +333,10 @@ embedded: pinned-etcd test-build
 
 # Builds everything that the tests need, with the same settings as `make test`, so that nothing is compiled twice.
 test-build: setup
-	cargo test --locked --no-run --features fault-injection
+	MAKEFLAGS= cargo test --locked --no-run --features fault-injection
 
 # Builds the tarball and the package for the installation tests, as `make dist` does, but from the test executable.
-dist-test: embedded
-	packaging/setup.sh dist
+dist-test: setup-dist embedded
 	packaging/dist.sh target/embedded/quorate target/dist/test 1
 
 # A minimal Debian system for the installation tests to boot. Without it, those tests are reported as skipped.

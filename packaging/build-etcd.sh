@@ -58,8 +58,13 @@ install_go() { # VERSION CHECKSUM
 }
 
 goroot=$root/target/tools/go
-# shellcheck disable=SC2086 # the three fields of the line
-[ "$(cat "$goroot/built-from" 2>/dev/null)" = "$toolchain" ] || install_go ${toolchain#* }
+mkdir -p "$root/target/tools"
+(
+    # Several versions may be built at once.
+    flock --timeout 900 9 || fail "another build is still installing Go in $goroot"
+    # shellcheck disable=SC2086 # the three fields of the line
+    [ "$(cat "$goroot/built-from" 2>/dev/null)" = "$toolchain" ] || install_go ${toolchain#* }
+) 9<"$root/target/tools"
 
 go() { GOROOT=$goroot GOTOOLCHAIN=local GOFLAGS=-buildvcs=false GOWORK=off CGO_ENABLED=0 "$goroot/bin/go" "$@"; }
 export GOARCH="$architecture"

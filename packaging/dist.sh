@@ -1,5 +1,6 @@
 #!/bin/sh
-# Builds the release artifacts from an executable: an archive, a Debian package, and their checksums.
+# Builds the release artifacts from an executable: a tarball, a Debian package, and their checksums. On a
+# distribution without apt, it leaves out the package.
 #
 #   dist.sh EXECUTABLE DIR [GZIP-LEVEL]
 #
@@ -76,6 +77,19 @@ cp "$stage/quorate" systemd/quorate-server.service packaging/install.sh packagin
 tar --mode=u=rwX,go=rX --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" --format=ustar -C "$stage" -cf - "$name" |
     gzip -n ${level:+"-$level"} >"$out/$name.tar.gz"
 
+# Writes the checksums of the files, and reports their sizes.
+finish() { # FILE...
+    (cd "$out" && sha256sum "$@" >SHA256SUMS)
+    say "$(cd "$out" && du -h "$@" | tr "\n\t" "  ")"
+}
+
+# Even if dpkg is installed, it does not know the libraries of another distribution.
+if ! command -v apt-get >/dev/null; then
+    say "this system has no apt, so only the tarball is built"
+    finish "$name.tar.gz"
+    exit 0
+fi
+
 package=quorate_${version}_$machine.deb
 tree=$stage/package
 pages "$tree/usr/share/doc/quorate"
@@ -97,7 +111,8 @@ else
     # dpkg-shlibdeps must be run in a package source tree.
     mkdir -p "$stage/source/debian"
     printf 'Source: quorate\n\nPackage: quorate\nArchitecture: any\n' >"$stage/source/debian/control"
-    libraries=$(cd "$stage/source" && dpkg-shlibdeps -O -e ../quorate 2>/dev/null | sed 's/^shlibs:Depends=//')
+    libraries=$(cd "$stage/source" && dpkg-shlibdeps -O -e ../quorate 2>log) || { cat "$stage/source/log" >&2; exit 1; }
+    libraries=${libraries#shlibs:Depends=}
 fi
 cat >"$tree/DEBIAN/control" <<CONTROL
 Package: quorate
@@ -119,5 +134,4 @@ find "$tree" -newermt "@$SOURCE_DATE_EPOCH" -exec touch --no-dereference --date=
 # gzip is enough, because the largest part of the package is the embedded etcd, which is already compressed.
 dpkg-deb --root-owner-group -Zgzip ${level:+"-z$level"} --build "$tree" "$out/$package" >/dev/null
 
-(cd "$out" && sha256sum "$name.tar.gz" "$package" >SHA256SUMS)
-say "$(cd "$out" && du -h "$name.tar.gz" "$package" | tr "\n\t" "  ")"
+finish "$name.tar.gz" "$package"

@@ -1,10 +1,10 @@
 #!/bin/sh
-# Installs any missing dependencies for building (`setup.sh run`), packaging (`dist`), a release (`release`), the
-# linters (`lint`), the quick tests (`quick`), all tests (`test`) or benchmarking (`bench`). It never removes a
-# package.
+# Installs any missing dependencies for a quick build (`setup.sh run`), an optimized build (`build`), packaging
+# (`dist`), a release (`release`), the linters (`lint`), the quick tests (`quick`), all tests (`test`) or benchmarking
+# (`bench`). It never removes a package, and never changes the user's default Rust toolchain or shell profile.
 #
-# Without apt, it names the missing packages and fails. Packages that only some tests or benchmarks use are optional,
-# so the script names them and continues if it cannot get them.
+# If it cannot install a package, it names the package and fails. Packages that only some tests or benchmarks use are
+# optional, so the script names them and continues if it cannot get them.
 set -eu
 
 what=${1:-run}
@@ -15,6 +15,22 @@ say() { printf 'setup: %s\n' "$*" >&2; }
 fail() { say "$*" && exit 1; }
 has() { command -v "$1" >/dev/null 2>&1; }
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
+
+root=$(cd "$(dirname "$0")/.." && pwd)
+
+# The flags of the C compiler, conda and several test scripts cannot take such a path.
+case $what in run | quick | lint) ;; *)
+    for path in "$root" "${CARGO_HOME:-$HOME/.cargo}"; do
+        case $path in *[[:space:]]*)
+            fail "only make run, make test and make lint work if a path has a space. Move or rename: $path" ;;
+        esac
+    done
+    ;;
+esac
+
+# An earlier build as root leaves files that this user cannot replace.
+foreign=$(find "$root/target" -maxdepth 3 -type d ! -user "$(id -u)" ! -writable -print -quit 2>/dev/null || true)
+[ -z "$foreign" ] || fail "cannot write to $foreign. Run this, and try again: sudo chown -R $(id -un): '$root/target'"
 
 required='' optional=''
 need() { has "$1" || [ -e "$1" ] || required="$required $2"; } # PROGRAM-OR-FILE PACKAGE
@@ -35,7 +51,13 @@ need protoc protobuf-compiler
 protoc -o /dev/null google/protobuf/descriptor.proto >/dev/null 2>&1 || required="$required libprotobuf-dev"
 
 case $what in
-    run) ;;
+    run | build)
+        # If root is needed anyway, also install what make test needs, so that it does not have to ask again.
+        if [ -n "$required" ]; then
+            want age age
+            want python3 python3
+        fi
+        ;;
     lint)
         need shellcheck shellcheck
         need_venv
@@ -63,14 +85,15 @@ case $what in
         ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || optional="$optional postgresql"
         ;;
     dist)
-        need dpkg-deb dpkg
-        need dpkg-shlibdeps dpkg-dev
+        # Other distributions only get the tarball.
+        ! has apt-get || need dpkg-shlibdeps dpkg-dev
         ;;
     release)
         need aarch64-linux-gnu-objcopy binutils-aarch64-linux-gnu
         need x86_64-linux-gnu-objcopy binutils-x86-64-linux-gnu
         need buildah buildah
         need rpmbuild rpm
+        need apt-get apt
         need_venv
         ;;
     bench)
@@ -78,7 +101,7 @@ case $what in
         need zip zip
         need rclone rclone
         ;;
-    *) fail 'usage: setup.sh run|dist|release|lint|quick|test|bench' ;;
+    *) fail 'usage: setup.sh run|build|dist|release|lint|quick|test|bench' ;;
 esac
 
 # For the container image, and for the nodes and namespaces in which it runs.
@@ -127,23 +150,39 @@ install_packages() {
 
 if ! has apt-get; then
     [ -z "$required" ] || fail "install this system's equivalents of these Debian packages, and try again:$required"
-elif [ "$(id -u)" != 0 ] && ! has sudo; then
-    [ -z "$required" ] || fail "run this as root, and try again: apt-get update && apt-get install$required"
-elif [ -n "$required$optional" ]; then
+elif [ -z "$required$optional" ]; then
+    :
+elif as_root true 2>/dev/null; then
     install_packages
+elif [ -n "$required" ]; then
+    fail "you cannot install packages. Run this as root, and try again: apt-get update && apt-get install$required$optional"
 fi
 [ -z "$optional" ] || say "cannot install these packages, so the tests that need them cannot run:$optional"
 
-wanted=$(sed -n 's/^rust-version = "\(.*\)".*/\1/p' "$(dirname "$0")/../Cargo.toml")
+wanted=$(sed -n 's/^rust-version = "\(.*\)".*/\1/p' "$root/Cargo.toml")
 has_rust() {
     present=$(rustc --version 2>/dev/null | cut -d ' ' -f 2)
     has cargo && printf '%s\n' "$wanted" "${present:-0}" | sort -CV
 }
+cd "$root"
 if ! has_rust; then
-    say "installing Rust through rustup (found ${present:-none}, need $wanted)"
-    curl --proto '=https' --tlsv1.2 -sSf --connect-timeout 10 --max-time 120 https://sh.rustup.rs |
-        sh -s -- -y -q --profile minimal -c clippy -c rustfmt
-    has_rust || fail "Rust $wanted or later is still missing. Install it, for example with: rustup default stable"
+    # This is the version that CI uses.
+    toolchain=1.95.0
+    say "installing Rust $toolchain for this directory (found ${present:-none}, need $wanted)"
+
+    if ! has rustup; then
+        # A user who has no Rust has no default to lose.
+        default=none
+        has rustc || default=$toolchain
+        curl --proto '=https' --tlsv1.2 -sSf --connect-timeout 10 --max-time 120 https://sh.rustup.rs |
+            sh -s -- -y -q --no-modify-path --profile minimal --default-toolchain "$default"
+        say "to run cargo yourself, add ${CARGO_HOME:-$HOME/.cargo}/bin to the PATH"
+    fi
+
+    { rustup toolchain install --no-self-update --profile minimal "$toolchain" && rustup override set "$toolchain"; } ||
+        fail "cannot install Rust $toolchain. Install Rust $wanted or later, and try again."
+    hash -r
+    has_rust || fail "rustc is still older than $wanted. Unset RUSTUP_TOOLCHAIN, or put rustup's programs first in the PATH."
 fi
 if [ "$what" = lint ] && ! { cargo clippy --version && cargo fmt --version; } >/dev/null 2>&1; then
     rustup component add clippy rustfmt || fail 'install clippy and rustfmt, and try again'

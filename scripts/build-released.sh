@@ -24,6 +24,7 @@ trap 'rm -rf "$work"' EXIT
 git archive "$commit" | tar -x -C "$work"
 # In a shared directory, cargo could take this checkout's crates for the crates of that commit.
 export CARGO_TARGET_DIR="$work/target" CARGO_BUILD_BUILD_DIR="$work/target"
-(cd "$work" && cargo build --locked --profile "$profile" --features "$features")
+# Up to 0.7.0, the commit defines this profile. In later commits, the profile that it inherits is just as quick.
+(cd "$work" && cargo build --locked --config 'profile.quick.inherits="dev"' --profile "$profile" --features "$features")
 mkdir -p "$dir"
 cp "$work/target/$profile/quorate" "$dir/quorate"
