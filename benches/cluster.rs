@@ -52,11 +52,11 @@ fn network(etcd: &Etcd) -> Cluster {
 /// Measures how long a second and then a third server take to join an idle cluster.
 fn joins(etcd: &Etcd) -> [Duration; 2] {
     let mut cluster = network(etcd).with_joiners();
-    cluster[0].start_ready();
+    cluster[0].start_serving();
     let took = [1, 2].map(|number| {
         std::thread::sleep(SETTLED);
         let begun = Instant::now();
-        cluster[number].start_ready();
+        cluster[number].start_serving();
         begun.elapsed()
     });
     cluster.stop();
@@ -66,7 +66,7 @@ fn joins(etcd: &Etcd) -> [Duration; 2] {
 fn founders(etcd: &Etcd) -> Duration {
     let mut cluster = network(etcd).with_founders();
     let begun = Instant::now();
-    cluster.all_mut(Node::start_ready);
+    cluster.all_mut(Node::start_serving);
     let took = begun.elapsed();
     assert!(cluster[1].sees_voters(3));
     cluster.stop();
@@ -79,7 +79,7 @@ fn restores(etcd: &Etcd) {
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(1024, |text| text.parse().unwrap());
     let mut cluster =
         network(etcd).with_founders().with(|node| node.config("etcd-disable-snapshots: true\netcd-old-retention: 0\n"));
-    cluster.all_mut(Node::start_ready);
+    cluster.all_mut(Node::start_serving);
     fill(&cluster[0], megabytes << 20);
     cluster[0].quorate(&["etcd", "snapshot-save", "--name", "large"]).succeeds();
     let name = cluster[0].quorate(&["etcd-snapshot", "ls", "-o", "name"]).succeeds().trim().to_owned();
@@ -99,7 +99,7 @@ fn restores(etcd: &Etcd) {
         cluster.stop();
         let restore = format!("--cluster-reset-restore-path={name}");
         assert_eq!(cluster[0].run_server_with(&["--cluster-reset", &restore]).code, Some(0));
-        cluster.all_mut(Node::start_ready);
+        cluster.all_mut(Node::start_serving);
         wait_for_one_hash(&cluster);
         one.push(begun.elapsed());
     }
@@ -147,7 +147,7 @@ fn plain_restarts(cluster: &Cluster) -> Vec<Duration> {
 fn returns(etcd: &Etcd) {
     let megabytes: usize = std::env::var("QUORATE_BENCH_MB").map_or(1024, |text| text.parse().unwrap());
     let mut cluster = network(etcd).with_founders().with(|node| node.config("etcd-disable-snapshots: true\n"));
-    cluster.all_mut(Node::start_ready);
+    cluster.all_mut(Node::start_serving);
     fill(&cluster[0], megabytes << 20);
     let (mut returns, mut plain) = (Vec::new(), Vec::new());
     for _ in 0..runs() {
@@ -159,7 +159,7 @@ fn returns(etcd: &Etcd) {
         std::thread::sleep(SETTLED);
         kit::delete_dir(cluster[2].server_dir().join("db"));
         let begun = Instant::now();
-        cluster[2].start_ready();
+        cluster[2].start_serving();
         returns.push(begun.elapsed());
     }
     println!("{megabytes} MiB are copied to a server without data");
@@ -231,7 +231,7 @@ fn idle(etcd: &Etcd) {
             node.env.clear();
             node.executable = executable.clone().map_or(node.executable.clone(), Into::into);
         }
-        cluster.all_mut(Node::start_ready);
+        cluster.all_mut(Node::start_serving);
         cluster
     });
     std::thread::sleep(IDLE / 2);
@@ -250,7 +250,7 @@ fn idle(etcd: &Etcd) {
 /// endpoints and a timeout of 500 ms.
 fn upkeep(etcd: &Etcd) {
     let mut cluster = network(etcd).with_founders();
-    cluster.all_mut(Node::start_ready);
+    cluster.all_mut(Node::start_serving);
     cluster.nodes().iter().for_each(|node| eventually("three voters", || node.sees_voters(3).then_some(())));
     std::thread::sleep(SETTLED);
     let before = cluster.all(|node| processor_time(node.launcher_pid()));
@@ -285,7 +285,7 @@ fn upkeep(etcd: &Etcd) {
 /// killed.
 fn stops_and_kills(etcd: &Etcd) -> (Vec<Duration>, Vec<Duration>) {
     let mut cluster = network(etcd).with_founders();
-    cluster.all_mut(Node::start_ready);
+    cluster.all_mut(Node::start_serving);
     eventually("three voters", || cluster[0].sees_voters(3).then_some(()));
     let (mut stops, mut kills) = (Vec::new(), Vec::new());
     for (is_kill, gaps) in [(false, &mut stops), (true, &mut kills)] {
@@ -305,7 +305,7 @@ fn stops_and_kills(etcd: &Etcd) -> (Vec<Duration>, Vec<Duration>) {
             }
             writer.wait_for_more(200);
             gaps.push(writer.stop().longest_gap);
-            cluster[leader].start_ready();
+            cluster[leader].start_serving();
         }
     }
     cluster.stop();

@@ -57,7 +57,7 @@ pub fn run() {
     let etcd = measure::default_etcd();
     println!("The dashboard of a server with etcd {}, {RUNS} runs, medians (min to max)\n", etcd.version());
     let mut node = Node::new(&etcd);
-    node.start_ready();
+    node.start_serving();
     for _ in 0..20 {
         node.quorate(&["etcd-snapshot", "save", "--wait"]).succeeds();
     }

@@ -75,7 +75,7 @@ pub fn run() {
         node
     });
     for node in [&mut sqlite, &mut plain].into_iter().chain(&mut baseline) {
-        node.start_ready();
+        node.start_serving();
     }
     let mut servers = vec![Server::of("quorate", &sqlite), Server::of("etcd", &plain)];
     servers.extend(baseline.iter().map(|node| Server::of("baseline", node)));
@@ -125,7 +125,7 @@ pub fn run() {
 fn authentication(etcd: &Etcd) {
     let mut nodes = ["sqlite://", "sqlite://", ""].map(|endpoint| {
         let mut node = Node::new(etcd).arg(&format!("--datastore-endpoint={endpoint}"));
-        node.start_ready();
+        node.start_serving();
         node
     });
     for node in [&nodes[0], &nodes[2]] {
@@ -181,7 +181,7 @@ fn snapshots(etcd: &Etcd) {
     const KEYS: usize = (850 << 20) / VALUE;
     let [mut sqlite, mut plain] = ["sqlite://", ""].map(|endpoint| {
         let mut node = Node::new(etcd).arg(&format!("--datastore-endpoint={endpoint}"));
-        node.start_ready();
+        node.start_serving();
         measure::fill_with(&node, KEYS, VALUE);
         node
     });
@@ -220,7 +220,7 @@ fn shared(etcd: &Etcd, kind: Kind) {
         [0, 1].map(|_| {
             let mut node = Node::new(etcd).listening().config(&config);
             node.executable.clone_from(&executable);
-            node.start_ready();
+            node.start_serving();
             node
         })
     };
@@ -478,19 +478,19 @@ fn compactions(server: &Server) {
 
 /// Measures how long a server with a million keys takes to become ready.
 fn starts(mut node: Node) {
-    node.start_ready();
+    node.start_serving();
     measure::fill_with(&node, MANY, VALUE);
     node.stop();
     let took: Vec<Duration> = (0..RUNS)
         .map(|_| {
             let begun = Instant::now();
-            node.start_ready();
+            node.start_serving();
             let took = begun.elapsed();
             node.stop();
             took
         })
         .collect();
-    node.start_ready();
+    node.start_serving();
     let name = node.status_json()["datastore"].as_str().unwrap().to_owned();
     println!("{name:<24} ready with 1,000,000 keys of 1 KiB after {:.0} ms", spread(&took).1);
     node.stop();

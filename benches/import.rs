@@ -86,7 +86,7 @@ fn run_case(source: Option<Kind>, target: Target, rows: &str) {
     let mut node = new_node("imported");
     measure("  quorate datastore migrate --from", node.migrate_command(&["--from", &from]));
 
-    node.start_ready();
+    node.start_serving();
     let saved = node.quorate(&["etcd-snapshot", "save", "--wait", "-o", "json"]);
     let saved: serde_json::Value = serde_json::from_str(saved.succeeds()).unwrap();
     node.stop();

@@ -112,7 +112,7 @@ fn bare_restarts(node: &Node, overrides: &[&str]) -> Vec<Duration> {
 /// bare etcd.
 fn idle(node: &mut Node) {
     node.env.clear();
-    node.start_ready();
+    node.start_serving();
     let (launcher, child) = (node.launcher_pid(), node.child_pid().unwrap());
     std::thread::sleep(Duration::from_secs(5));
     let before = [processor_time(launcher), processor_time(child)];

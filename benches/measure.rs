@@ -180,7 +180,7 @@ pub fn rclone(from: &str, to: &str, endpoint: &str) -> Duration {
 
 /// Returns the version of etcd that new clusters run.
 pub fn default_etcd() -> Etcd {
-    Etcd::find("3.6").unwrap_or_else(Etcd::usual)
+    Etcd::usual()
 }
 
 /// Returns how often to repeat a slow measurement, which `QUORATE_BENCH_RUNS` can change.

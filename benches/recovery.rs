@@ -39,7 +39,7 @@ pub fn run() {
         store.address
     );
     let mut node = Node::new(&etcd).config(&format!("{config}etcd-archive: false\n"));
-    node.start_settled();
+    node.start_ready();
     fill_with(&node, usize::try_from(number("QUORATE_BENCH_MB", 780) << 20).unwrap() / 8192, VALUE_BYTES);
     println!("\nfrom a bucket to the first read, etcd {}, {runs} runs each, medians (min to max)", etcd.version());
     if is_wanted("snapshot") {
@@ -57,13 +57,13 @@ pub fn run() {
     }
     if is_wanted("segments") {
         let mut node = node.config(&format!("{config}etcd-s3-archive: true\n"));
-        node.start_ready();
+        node.start_serving();
         wait_uploaded(&node);
         let name = back_up(&node);
         node.stop();
         let slow = kit::relay::delayed(store.address, ROUND_TRIP);
         let before: Vec<_> = (0..runs).map(|_| recover(&etcd, slow, &name, "snapshot")).collect();
-        node.start_ready();
+        node.start_serving();
         write_segments(&node);
         node.stop();
         let (all, alone): (Vec<_>, Vec<_>) =

@@ -51,7 +51,7 @@ pub fn run() {
         }
         let mut node = Node::new(&etcd).arg(&format!("--datastore-endpoint={endpoint}"));
         let urls = ["https", "http"].map(|scheme| ClientUrl::add(&mut node, "client-urls-password", scheme));
-        node.start_ready();
+        node.start_serving();
         enable_auth(&node, "/bench/");
         urls.iter().for_each(ClientUrl::wait_served);
         for workload in workloads {

@@ -17,7 +17,7 @@ pub fn run() {
     let etcd = measure::default_etcd();
     println!("\nrestores with etcd {}, {} runs each, medians (min to max)\n", etcd.version(), runs());
     let mut node = Node::new(&etcd).config("etcd-disable-snapshots: true\netcd-auto-defrag: false\n");
-    node.start_ready();
+    node.start_serving();
     for number in 0..20 {
         node.etcdctl(&["put", &format!("k{number}"), "v"]);
     }
@@ -123,7 +123,7 @@ fn whole(node: &mut Node, snapshot: &Path) {
     row("the whole command, large database", &took, Some(6000.0), None);
     println!("{:<48} {:>9.1} MiB   aim < 64 MiB", "its anonymous memory", mib(most));
     let begun = Instant::now();
-    node.start_ready();
+    node.start_serving();
     println!("{:<48} {:>9.0} ms", "the start after it, until ready", begun.elapsed().as_secs_f64() * 1000.0);
     node.stop();
 }

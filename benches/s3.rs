@@ -26,7 +26,7 @@ pub fn run() {
         store.config().replace("etcd-s3-timeout: 2s\n", "")
     );
     let mut node = Node::new(&etcd).config(&config);
-    node.start_ready();
+    node.start_serving();
     fill(&node, megabytes << 20);
     if is_wanted("one-shot") {
         one_shot(&store, &node, &etcd);

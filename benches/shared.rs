@@ -36,7 +36,7 @@ pub fn run() {
 fn start(endpoint: &str) -> Node {
     let lines = format!("token: a-long-password-for-a-test\ndatastore-endpoint: \"{endpoint}\"\n");
     let mut node = Node::new(&measure::default_etcd()).listening().config(&lines);
-    node.start_ready();
+    node.start_serving();
     node
 }
 
@@ -186,7 +186,7 @@ fn catching_up(database: &Database) {
         }
     });
     let (before, begun) = (relay.received(), Instant::now());
-    late.start_ready();
+    late.start_serving();
     println!(
         "    catching up on 100 MiB transfers {:.1} MiB, in {:.1?}",
         mib(relay.received() - before),

@@ -27,7 +27,7 @@ pub fn run() {
     let only: Vec<String> = measure::arguments().collect();
     let wanted = |what: &str| only.is_empty() || only.iter().any(|word| word == what);
     let mut node = Node::new(&etcd).config(&settings(false)).env("QUORATE_LOG", "quorate=info,etcd=error");
-    node.start_ready();
+    node.start_serving();
     if wanted("small") {
         pairs(&node, "small database: save", &["--snapshot-compress=none"], None, 1.0);
     }

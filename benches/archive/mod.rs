@@ -132,7 +132,7 @@ fn writes(etcd: &Etcd) {
     const RUNS: usize = 7;
     for (clients, count) in [(1, 3000), (64, 30_000)] {
         let mut node = Node::new(etcd).config(QUIET);
-        node.start_ready();
+        node.start_serving();
         let (mut took, mut p99, mut cpu) = ([vec![], vec![]], [vec![], vec![]], [[0.0; 2]; 2]);
         for run in 0..2 * RUNS {
             // The order is off, on, on, off, so that a drift in the machine's speed affects both sides alike.
@@ -141,7 +141,7 @@ fn writes(etcd: &Etcd) {
             let archive = node.server_dir().join("db/snapshots/.changes");
             node.stop();
             let _ = fs::remove_dir_all(archive);
-            node.start_ready();
+            node.start_serving();
             switch_archive(&node, side == 1);
             let pids = [node.launcher_pid(), node.child_pid().unwrap()];
             let (before, begun) = (pids.map(processor_time), Instant::now());
@@ -174,7 +174,7 @@ fn replay(etcd: &Etcd) {
     let size = |name, usual| usize::try_from(number(name, usual)).unwrap();
     let (megabytes, changes) = (size("QUORATE_BENCH_MB", 850), size("QUORATE_BENCH_CHANGES", 1_000_000));
     let mut node = Node::new(etcd).config(QUIET);
-    node.start_ready();
+    node.start_serving();
     // With its key and its share of a page, each value takes about 4 KiB in etcd's database.
     let keys = (megabytes << 20) / 4115;
     fill_with(&node, keys, VALUE_BYTES);
@@ -221,7 +221,7 @@ fn catch_up(etcd: &Etcd) {
     const WRITES: u64 = 400;
     const LARGE_VALUE_BYTES: usize = 1_400_000;
     let mut node = Node::new(etcd).config(QUIET);
-    node.start_settled();
+    node.start_ready();
     switch_archive(&node, true);
     switch_archive(&node, false);
     node.access().ask(async |client| {
@@ -245,7 +245,8 @@ fn idle(etcd: &Etcd) {
     const SETTLE_PERIOD: Duration = Duration::from_secs(20);
     let store = Store::start();
     let mut node = Node::new(etcd).config(&format!("{}{QUIET}etcd-s3-archive: true\n", store.config()));
-    let revision = node.start_settled();
+    node.start_ready();
+    let revision = node.revision();
     eventually("the upload", || (node.status_json()["archive"]["s3"]["revision"].as_i64()? >= revision).then_some(()));
     let archive = node.server_dir().join("db/snapshots/.changes");
     // quorate's own writes at startup are archived when the first interval ends.

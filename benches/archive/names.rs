@@ -62,7 +62,7 @@ fn append_rounds(node: &Node, distinct_rounds: usize) {
 
 fn measure(etcd: &Etcd, distinct_rounds: usize) -> Vec<Duration> {
     let mut node = Node::new(etcd).config(QUIET).arg(&format!("--token={TOKEN}"));
-    node.start_settled();
+    node.start_ready();
     switch_archive(&node, true);
     plain_etcdctl(&node, &["put", "key", "value"]).succeeds();
     node.stop();

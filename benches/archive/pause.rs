@@ -12,7 +12,7 @@ const VALUE_BYTES: usize = 256;
 
 fn measure(etcd: &Etcd, versions: usize) -> Vec<Duration> {
     let mut node = Node::new(etcd).config(&format!("{QUIET}etcd-archive: false\n"));
-    node.start_ready();
+    node.start_serving();
     for _ in 0..versions {
         fill_with(&node, KEYS, VALUE_BYTES);
     }

@@ -26,7 +26,7 @@ fn with_quorate(etcd: &Etcd, store: &SeaweedFs, folder: &str, clients: usize, co
         let uploaded = || node.status_json()["archive"]["s3"]["revision"].as_i64();
         eventually("the upload", || uploaded().filter(|uploaded| *uploaded >= revision));
     };
-    node.start_settled();
+    node.start_ready();
     wait_uploaded(&node);
 
     let took = timed_puts(&node, clients, count);
@@ -37,7 +37,7 @@ fn with_quorate(etcd: &Etcd, store: &SeaweedFs, folder: &str, clients: usize, co
 
 fn without_quorate(etcd: &Etcd, clients: usize, count: usize) -> Duration {
     let mut node = Node::new(etcd).config(QUIET);
-    node.start_settled();
+    node.start_ready();
     let flags = measure::etcd_flags(&node);
     node.stop();
 

@@ -13,7 +13,7 @@ const DELETED: &str = "/registry/pods/team-2/web-2";
 
 fn measure(etcd: &Etcd, keys: usize) -> Vec<Duration> {
     let mut node = Node::new(etcd).config(&format!("{QUIET}etcd-archive: false\n"));
-    node.start_ready();
+    node.start_serving();
     fill_with(&node, keys, VALUE_BYTES);
     switch_archive(&node, true);
 

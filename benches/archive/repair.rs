@@ -40,7 +40,7 @@ fn repair(node: &Node, name: &str, is_compacted: bool) -> [Duration; 2] {
 
 fn measure(etcd: &Etcd, megabytes: usize) -> Times {
     let (mut node, mut times) = (Node::new(etcd).config(super::QUIET), Times::default());
-    node.start_ready();
+    node.start_serving();
     super::switch_archive(&node, true);
     for key in ["live/deleted", "live/overwritten", "compacted/deleted", "compacted/overwritten"] {
         plain_etcdctl(&node, &["put", &format!("/{key}"), "good"]).succeeds();

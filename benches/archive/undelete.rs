@@ -12,7 +12,7 @@ const VALUE_BYTES: usize = 256;
 /// Deletes `keys` keys in one revision, and returns the time and the peak memory for bringing them back.
 fn measure(etcd: &Etcd, keys: usize) -> (Duration, u64) {
     let mut node = Node::new(etcd).config(super::QUIET);
-    node.start_ready();
+    node.start_serving();
     super::switch_archive(&node, true);
     fill_with(&node, keys, VALUE_BYTES);
     eventually("the deletion", || {

@@ -56,7 +56,7 @@ fn measure(etcd: &Etcd, period: Duration) -> Option<Costs> {
 
     let distant = kit::relay::delayed(store.address, ROUND_TRIP);
     let mut node = node.config(&format!("{}etcd-s3-archive: true\n", bucket_config(distant)));
-    node.start_ready();
+    node.start_serving();
     let started = node.status_revision();
     eventually("the upload", || node.status_json()["archive"]["s3"]["revision"].as_i64().filter(|at| *at >= started));
 

@@ -31,7 +31,7 @@ fn write_credentials(path: &Path, [access_key, secret_key]: [&str; 2]) {
 
 /// Starts three servers that have the backups of a week, as the bucket does.
 fn start_old_cluster(store: &SeaweedFs, credentials: &Path) -> Cluster {
-    let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|mut node| {
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(Node::with_default_timing).with(|mut node| {
         node.env.retain(|(name, _)| name != "QUORATE_TEST_VIEW_MS");
         node.env("AWS_SHARED_CREDENTIALS_FILE", credentials.to_str().unwrap())
     });

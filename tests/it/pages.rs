@@ -1,7 +1,7 @@
 //! The pages: their links lead somewhere, also in the package and the archive, and the tables that are made from the
 //! source are current.
 //!
-//! `QUORATE_TEST_WRITE_PAGES=1 cargo test --features fault-injection --test it pages::` writes the tables again.
+//! `QUORATE_TEST_WRITE_PAGES=1 scripts/run_tests.py pages::` writes the tables again.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

@@ -321,6 +321,7 @@ fn soak_failovers_with_a_primary_that_returns() {
 #[ignore = "takes minutes: make soak"]
 fn soak_etcd_during_maintenance() {
     let lines = "etcd-arg: watch-progress-notify-interval=100ms\n";
-    let scenario = |seed| Some(Scenario::start(Cluster::joining(&Etcd::find("3.7")?, 3), lines, None, seed));
+    let cluster = || Cluster::joining(&Etcd::usual(), 3).with(Node::with_default_timing);
+    let scenario = |seed| Some(Scenario::start(cluster(), lines, None, seed));
     check_both(scenario, &[RollingRestart, RotateCertificates, ReplaceServer]);
 }

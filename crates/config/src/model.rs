@@ -10,6 +10,7 @@ use std::time::Duration;
 use quorate_base::compression::Compression;
 use quorate_base::datadir::DataDir;
 use quorate_base::datastore_endpoint::{Datastore, SharedDatabaseConfig};
+use quorate_base::faults;
 use quorate_base::host::SystemUser;
 use quorate_base::secret::Secret;
 use quorate_pki::SubjectAltNames;
@@ -460,7 +461,18 @@ impl Config {
         let argument = |key| self.etcd.argument(key).and_then(|text| text.parse().ok());
         let heartbeat = argument("heartbeat-interval").or(self.etcd.heartbeat_millis);
         let election = argument("election-timeout").or(self.etcd.election_millis);
-        (heartbeat.unwrap_or(DEFAULT_HEARTBEAT_MILLIS), election.unwrap_or(DEFAULT_ELECTION_MILLIS))
+        (heartbeat.unwrap_or(DEFAULT_HEARTBEAT_MILLIS), election.unwrap_or_else(|| self.default_election_millis()))
+    }
+
+    /// Returns [`DEFAULT_ELECTION_MILLIS`], unless a test has raised it to avoid elections on a busy machine. A SQL
+    /// datastore has no elections, and only derives the shortest lease from it.
+    fn default_election_millis(&self) -> u32 {
+        if !self.datastore.is_etcd() {
+            return DEFAULT_ELECTION_MILLIS;
+        }
+
+        let usual = Duration::from_millis(DEFAULT_ELECTION_MILLIS.into());
+        u32::try_from(faults::tunable("QUORATE_TEST_ELECTION_MS", usual).as_millis()).unwrap_or(DEFAULT_ELECTION_MILLIS)
     }
 
     /// Returns the server's recorded address, if it has fallen back to loopback because the host is offline.

@@ -210,7 +210,6 @@ fn founder_adds_the_default_to_a_record_that_lacks_it() {
     let store = Store::start();
     let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(|node| node.config(&store.config()));
     cluster[0].start_ready();
-    cluster[0].wait_event("bootstrap-stored", &[]);
 
     let listed = cluster[0].etcdctl(&["get", "/quorate/bootstrap/", "--prefix"]);
     let (key, value) = listed.split_once('\n').unwrap();

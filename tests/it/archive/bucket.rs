@@ -1,12 +1,14 @@
 //! The archive in a bucket: one server uploads it, another takes over, and it survives the loss of all servers.
 
 use std::fs;
+use std::time::Duration;
 
 use quorate_base::error::ErrorCode;
 
 use super::{archiving, flush, get, json, put, revision, segments, start_archiving, time_of, value_at};
 use crate::kit::s3::{Fault, Seen, Store};
 use crate::kit::{Cluster, Etcd, Node, TOKEN, Writer, eventually};
+use crate::recovery::new_machine::{bare_machine, restore_from};
 
 pub fn uploading_config(store: &Store) -> String {
     format!("{}etcd-s3-archive: true\netcd-archive-interval: 1s\n", store.config())
@@ -22,23 +24,62 @@ pub fn wait_uploaded(node: &Node) {
     eventually("the upload", || (node.status_json()["archive"]["s3"]["revision"].as_i64()? >= current).then_some(()));
 }
 
+/// How long an upload in an [`uploading_cluster`] may take before another server steps in. The default is 10 seconds.
+const UPLOAD_GRACE: Duration = Duration::from_millis(2500);
+
+fn uploading_cluster(store: &Store) -> Cluster {
+    let list_interval = (6 * UPLOAD_GRACE).as_millis().to_string();
+    let configure = |node| uploading(node, store).env("QUORATE_TEST_ARCHIVE_LIST_MS", &list_interval);
+    Cluster::founding(&Etcd::usual(), 3).with(configure)
+}
+
+fn uploaders(cluster: &Cluster) -> Vec<usize> {
+    let is_uploading = |node: &Node| node.is_started() && node.status_json()["archive"]["is_uploading"] == true;
+    (0..cluster.nodes().len()).filter(|index| is_uploading(&cluster[*index])).collect()
+}
+
+#[track_caller]
+fn single_uploader(cluster: &Cluster) -> usize {
+    eventually("a single uploader", || <[usize; 1]>::try_from(uploaders(cluster)).ok())[0]
+}
+
+/// A server cannot tell a slow bucket from a stuck uploader, so it uploads for as long as changes are overdue.
+#[test]
+fn several_servers_upload_only_while_uploads_are_overdue() {
+    let store = Store::start();
+    let mut cluster = uploading_cluster(&store);
+    cluster.start_ready();
+    let writer = Writer::start(cluster.all(Node::access), 17);
+    wait_uploaded(&cluster[0]);
+    single_uploader(&cluster);
+
+    store.inject(Fault::Delay(2 * UPLOAD_GRACE), 0, usize::MAX, |seen| seen.is("PUT", ".changes"));
+    eventually("a second uploader", || (uploaders(&cluster).len() > 1).then_some(()));
+
+    store.heal();
+    single_uploader(&cluster);
+
+    let ledger = writer.stop();
+    wait_uploaded(&cluster[0]);
+    cluster.nodes_mut().iter_mut().for_each(Node::kill_launcher);
+
+    let mut new = bare_machine();
+    restore_from(&store, &new, TOKEN, &["--copy"]).succeeds();
+    new.start_ready();
+    ledger.verify(&new.access());
+    new.stop();
+}
+
 #[test]
 fn the_bucket_and_the_token_restore_every_write_after_a_total_loss() {
     let store = Store::start();
     // Another cluster writes to the same folder, and has the newest changes.
     let mut stranger = uploading(Node::new(&Etcd::usual()), &store);
-    // A second server also uploads while a segment is later than a sixth of this interval, which on a busy machine
-    // would be all the time with the usual interval of the tests.
-    let patient = |node| uploading(node, &store).env("QUORATE_TEST_ARCHIVE_LIST_MS", "15000");
-    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(patient);
+    let mut cluster = uploading_cluster(&store);
     cluster.start_ready();
     let writer = Writer::start(cluster.all(Node::access), 17);
-    let uploaders = |nodes: &[Node]| {
-        let is_uploading = |node: &Node| node.is_started() && node.status_json()["archive"]["is_uploading"] == true;
-        (0..3).filter(|index| is_uploading(&nodes[*index])).collect::<Vec<_>>()
-    };
     wait_uploaded(&cluster[0]);
-    let first = eventually("a single uploader", || <[usize; 1]>::try_from(uploaders(cluster.nodes())).ok())[0];
+    let first = single_uploader(&cluster);
     cluster[first].kill_launcher();
     writer.wait_for_more(50);
     let ledger = writer.stop();

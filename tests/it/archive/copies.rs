@@ -20,7 +20,7 @@ pub(super) fn machine(store: &Store) -> Node {
 /// Returns a stopped server, and a stopped copy of it.
 pub(super) fn original_and_copy(store: &Store, config: &str) -> [Node; 2] {
     let [mut original, copy] = [(); 2].map(|()| machine(store).config(config));
-    original.start_settled();
+    original.start_ready();
     put(&original, "key", "shared");
     original.quorate(&["backup"]).succeeds();
     original.stop();
@@ -209,7 +209,7 @@ fn reset_behind_the_bucket_is_reported_by_every_server() {
     let config = format!("{}etcd-s3-region: eu-west-1\n", store.config_without("region"));
     fs::write(cluster[1].config_path(), config).unwrap();
     let (first, image) = (&mut cluster[0], machine(&store));
-    first.start_settled();
+    first.start_ready();
     put(first, "key", "shared");
     first.stop();
     copy_dir(&first.data_dir, &image.data_dir);
@@ -332,7 +332,7 @@ fn staging_keeps_its_token_unless_the_plan_says_otherwise() {
     let store = Store::start();
     original_and_copy(&store, &uploading_config(&store));
     let mut staging = Node::new(&Etcd::usual());
-    staging.start_settled();
+    staging.start_ready();
     put(&staging, "key", "staging");
     let (token, file) = (staging.quorate(&["token", "show"]).out, staging.dir.path().join("prod.db"));
     let export = ["etcd-snapshot", "export", "@latest", file.to_str().unwrap(), "--s3"];

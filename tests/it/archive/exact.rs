@@ -9,7 +9,7 @@ use crate::datastore::shared::{TOKEN, server};
 use crate::kit::database::{Database, Kind};
 use crate::kit::{Etcd, Node, number};
 
-crate::matrix!(random_revisions_match_etcd: v3_6);
+crate::matrix!(random_revisions_match_etcd: usual);
 
 /// A seeded generator of the numbers below a limit.
 struct Random(u64);

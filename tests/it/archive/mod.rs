@@ -29,13 +29,9 @@ pub fn archiving(node: Node) -> Node {
     node.env("QUORATE_TEST_ARCHIVE_BASE_MS", "500")
 }
 
-/// Starts a new cluster, and waits until its archive can be restored.
+/// Starts a server, and waits until its archive can restore the newest change.
 pub fn start_archiving(node: &mut Node) {
     node.start_ready();
-    // Wait for the server's own write, unless it has just bootstrapped a shared database, which includes that write.
-    if !node.has_event("database-begun") {
-        node.wait_event("bootstrap-stored", &[]);
-    }
     wait_restorable(node);
 }
 
@@ -49,9 +45,7 @@ pub fn wait_restorable(node: &Node) {
 }
 
 pub fn revision(node: &Node) -> i64 {
-    eventually("the revision", || {
-        node.access().ask(async |client| Some(client.get("x", None).await.ok()?.header()?.revision()))
-    })
+    node.revision()
 }
 
 /// Writes a key, and returns the revision of the write.

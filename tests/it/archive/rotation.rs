@@ -55,7 +55,7 @@ fn one_server_uploads_a_snapshot_after_each_rotation() {
 fn a_failed_snapshot_is_reported_and_retried_after_a_restart() {
     let mut node = Node::new(&Etcd::usual()).config("etcd-archive: false\netcd-old-retention: 1\n");
     node = node.env("FAILPOINTS", "snapshot::received=return(eio)");
-    node.start_settled();
+    node.start_ready();
     node.quorate(&["token", "rotate"]).succeeds();
     node.hint(ErrorCode::RotationNotBackedUp, "old token");
     node.stop();
@@ -73,7 +73,7 @@ fn a_failed_snapshot_is_reported_and_retried_after_a_restart() {
 #[test]
 fn no_snapshot_follows_a_rotation_if_automatic_backups_are_off() {
     let mut node = Node::new(&Etcd::usual()).config("etcd-archive: false\n").arg("--etcd-disable-snapshots");
-    node.start_settled();
+    node.start_ready();
     node.quorate(&["token", "rotate"]).succeeds();
     eventually("the decision", || (!node.owes_rotation_snapshot()).then_some(()));
     assert_eq!(rotation_snapshots(&node), [""; 0]);

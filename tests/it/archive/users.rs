@@ -49,7 +49,7 @@ mod cases {
     pub fn changed_users_get_a_base(etcd: &Etcd) {
         let store = Store::start();
         let mut node = uploading(Node::new(etcd), &store).arg("--etcd-disable-snapshots");
-        node.start_settled();
+        node.start_ready();
         check_changes(&node, &store, |args| drop(node.etcdctl(args)));
         node.etcdctl(&["--user=root:secret", "auth", "disable"]);
         wait_archived(&node, &store, (5, false));
@@ -62,7 +62,7 @@ fn changed_users_of_a_sql_datastore_get_a_base_even_across_a_restart() {
     let store = Store::start();
     let node = uploading(Node::new(&Etcd::usual()), &store).arg("--datastore-endpoint=sqlite://");
     let mut node = node.arg("--etcd-disable-snapshots");
-    node.start_settled();
+    node.start_ready();
     check_changes(&node, &store, |args| drop(node.etcdctl(args)));
     node.stop();
     node = node.config("etcd-archive: false\n");
@@ -102,7 +102,7 @@ fn restore_to_a_time_brings_back_a_deleted_user() {
 pub fn check_restore_of_deleted_user(restore: impl FnOnce(&Node, &str)) {
     let store = Store::start();
     let mut node = uploading(Node::new(&Etcd::usual()), &store);
-    node.start_settled();
+    node.start_ready();
     node.etcdctl(&["user", "add", "app:secret"]);
     wait_archived(&node, &store, (2, false));
     super::put(&node, "key", "value");

@@ -68,7 +68,6 @@ fn cas_that_are_gone_come_back() {
     // One that is alone: its clients go on with their files.
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.wait_event("bootstrap-stored", &[]);
     let access = node.access();
     let dir = tempfile::tempdir().unwrap();
     crate::kit::copy_dir(&access.tls, dir.path());

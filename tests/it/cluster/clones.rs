@@ -26,7 +26,6 @@ fn a_clone_joins_as_a_new_member_or_stays_out_and_never_touches_the_original() {
         let record = std::fs::read_to_string(cluster[0].server_dir().join("cluster.json")).ok()?;
         record.contains(&url).then_some(())
     });
-    cluster[0].wait_event("bootstrap-stored", &[]);
     // As it runs: with its socket, its lock, and the record of its etcd.
     copy(&cluster[0], &cluster[1]);
     copy(&cluster[0], &cluster[2]);
@@ -98,7 +97,7 @@ pub fn assert_one_stops(nodes: &mut [Node]) {
 #[test]
 fn one_of_two_clones_that_start_together_stops() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.env("QUORATE_TEST_MOVED_MS", "0"));
-    cluster[0].start_settled();
+    cluster[0].start_ready();
     cluster[0].stop();
     for (clone, other) in [(1, 2), (2, 1)] {
         copy(&cluster[0], &cluster[clone]);

@@ -48,7 +48,7 @@ fn server_keeps_its_address_and_returns_to_it() {
     let address = cluster.network().address(0).to_string();
     let has_address = |node: &Node| node.status().out.contains(&format!("https://{address}:"));
     cluster.network().add_default_route(0);
-    cluster[0].start_settled();
+    cluster[0].start_ready();
     cluster.network().set_address(0, false);
     cluster[0].hint(ErrorCode::AddressUnavailable, "restart");
     // Earlier releases have not written this file.

@@ -7,7 +7,7 @@ use quorate_base::error::ErrorCode;
 use crate::kit::{Access, Cluster, Etcd, Node, Writer, delete_dir, eventually};
 
 crate::matrix!(founders_begin_one_cluster_at_once: v3_4);
-crate::matrix!(a_second_server_joins_with_the_token_and_both_vote: v3_5);
+crate::matrix!(a_second_server_joins_with_the_token_and_both_vote: usual);
 
 /// Waits until a server knows `count` members, and gives their number of voters from its own etcd.
 #[track_caller]

@@ -13,8 +13,8 @@ use crate::kit::{BareEtcd, Cluster, Etcd, Node, Ports, Ran, eventually};
 use crate::matrix;
 
 matrix!(
-    changes_of_members_and_their_refusals: v3_5,
-    a_member_is_removed_leaves_and_stays_out: v3_6,
+    changes_of_members_and_their_refusals: usual,
+    a_member_is_removed_leaves_and_stays_out: usual,
     a_member_that_others_remove_learns_why_from_them: v3_5,
 );
 

@@ -151,7 +151,7 @@ fn clone_with_the_name_of_the_original_stops() {
     let mut cluster = Cluster::independent(&Etcd::usual(), 2).with(|node| node.env("QUORATE_TEST_LIVES_MS", "500"));
     let Some(_dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.nodes_mut().iter_mut().for_each(|node| advertise(node, Some("node1.test")));
-    cluster[0].start_settled();
+    cluster[0].start_ready();
     cluster[0].stop();
     copy_dir(&cluster[0].data_dir, &cluster[1].data_dir);
     // The clone cannot notice anything while the original is down.

@@ -122,7 +122,6 @@ fn after_a_restore_on_a_new_disk_the_others_join_by_themselves() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
     cluster[1].etcdctl(&["put", "a", "1"]);
-    cluster[0].wait_event("bootstrap-stored", &[]);
     let dir = tempfile::tempdir().unwrap();
     cluster[0].quorate(&["etcd-snapshot", "save"]).succeeds();
     let saved = fs::read_dir(cluster[0].server_dir().join("db/snapshots")).unwrap().flatten();

@@ -13,7 +13,7 @@ use crate::kit::{Access, Cluster, Etcd, FaultHold, Mount, Node, Writer, delete_d
 use crate::snapshot::corrupt::{damage, status_of};
 use crate::snapshot::save::{path_of, save};
 
-crate::matrix!(one_command_saves_on_every_server_and_one_restores_them_all: v3_6);
+crate::matrix!(one_command_saves_on_every_server_and_one_restores_them_all: usual);
 
 fn get(node: &Node, key: &str) -> String {
     node.etcdctl(&["get", key, "--print-value-only"]).trim().to_owned()

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::kit::{Cluster, Etcd, Node, eventually};
 use crate::matrix;
 
-matrix!(a_cluster_is_shown_as_one_by_each_server: v3_6);
+matrix!(a_cluster_is_shown_as_one_by_each_server: usual);
 
 /// Servers that look at each other often.
 fn cluster(etcd: &Etcd, count: usize) -> Cluster {

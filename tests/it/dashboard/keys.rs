@@ -141,7 +141,6 @@ fn times_are_in_utc_and_links_keep_the_data_that_the_page_showed() {
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual()).env("TZ", "JST-9");
     node.start_ready();
-    node.wait_event("archive-base-saved", &[]);
     put(&node, b"/k", b"good");
     let pages = Pages::open(&node, &browser);
     let link_in = |source: &str| {

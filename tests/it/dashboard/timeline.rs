@@ -30,7 +30,6 @@ fn a_deletion_is_found_on_the_timeline_and_the_moment_before_it_is_restored() {
     // The plan must count the newest write even if etcd is slow.
     let mut node = node.env("FAILPOINTS", "keys::connect=sleep(1200)");
     node.start_ready();
-    node.wait_event("archive-base-saved", &[]);
     // A base's time is only known to the second, so restorable times begin with the next second.
     let saved = clock::unix_seconds(clock::now());
     eventually("the next second", || (clock::unix_seconds(clock::now()) > saved).then_some(()));
@@ -119,7 +118,6 @@ fn a_gap_is_drawn_and_a_revision_in_it_is_refused_with_the_nearest_moments() {
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.wait_event("archive-base-saved", &[]);
     let pages = Pages::open(&node, &browser);
     // Opening the page flushes the archive, so each key gets its own segment.
     let put = |key: &str| {
@@ -160,7 +158,6 @@ fn a_read_only_session_sees_the_timeline_without_key_names() {
     fs::write(&password, "only-read\n").unwrap();
     node = node.config(&format!("dashboard: true\ndashboard-password-file: {}\n", password.display()));
     node.start_ready();
-    node.wait_event("archive-base-saved", &[]);
     node.access().put_value("/private/name", "1").unwrap();
     browser.open(&format!("{}/ui/timeline", node.control_url()));
     browser.write("#secret", "only-read");
@@ -189,7 +186,6 @@ fn an_external_etcd_needs_the_archive_turned_on_and_shows_commands() {
 
     node = node.arg("--etcd-archive");
     node.start_ready();
-    node.wait_event("archive-base-saved", &[]);
     cluster.etcdctl(0, &["put", "/a", "1"]).succeeds();
     browser.open(&format!("{}timeline?at=latest", pages.address));
     assert!(!browser.wait("#moment", "--members-out").contains("Restore this moment"));
@@ -207,7 +203,6 @@ fn a_deletion_leads_to_exactly_its_keys() {
     let Some(browser) = Browser::start() else { return };
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.wait_event("archive-base-saved", &[]);
     for key in (0..60).map(|number| format!("/shop/{}/{number}", ["carts", "orders"][number % 2])) {
         node.access().put_value(&key, "hunter2").unwrap();
     }

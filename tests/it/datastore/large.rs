@@ -22,7 +22,7 @@ fn a_snapshot_that_takes_long_to_prepare_is_saved() {
 #[test]
 fn clients_accept_the_empty_messages_that_precede_a_slow_snapshot() {
     let mut node = node().env("QUORATE_TEST_CHILD_FAILPOINTS", "sql::plan-snapshot=sleep(600)");
-    node.start_settled();
+    node.start_ready();
     let first = node.access().ask(async |client| client.snapshot().await.ok()?.message().await.ok()?).unwrap();
     assert!(first.blob().is_empty() && first.remaining_bytes() > 0);
     let path = node.dir.path().join("by-etcdctl");

@@ -94,7 +94,7 @@ fn a_server_without_an_etcd_serves_its_api_from_one_file() {
 /// What an operator and a program do with etcdctl.
 #[test]
 fn etcdctl_does_what_it_does_with_an_etcd() {
-    let mut node = Node::new(&Etcd::find("3.6").unwrap_or_else(Etcd::usual)).arg(SQLITE);
+    let mut node = Node::new(&Etcd::usual()).arg(SQLITE);
     node.start_ready();
     let ctl = |args: &[&str]| node.etcdctl(args);
     for (key, value) in [("k/1", "one"), ("k/2", "two"), ("k/3", "three")] {

@@ -120,7 +120,7 @@ fn online_restore_reports_all_servers_and_where_to_undo_it() {
 fn migrated_server_names_its_datastore_and_never_replaces_lost_cas() {
     let Some(database) = Database::start(Kind::Postgres) else { return };
     let mut node = Node::new(&Etcd::usual()).config("datastore-endpoint: \"sqlite://\"\n");
-    node.start_settled();
+    node.start_ready();
     node.stop();
     let node = node.config(&format!("datastore-endpoint: \"{}\"\n", database.endpoint("cluster")));
     let migrated = super::migrate(&node, "postgres");

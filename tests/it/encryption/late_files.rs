@@ -128,7 +128,7 @@ fn etcd_keeps_its_version_without_the_snapshot_before_an_upgrade() {
     let mut node = Node::with_binary(None).config(&format!("{}etcd-version: 3.5\n", key.config("token")));
     let plain_executable = std::mem::replace(&mut node.executable, embedded);
     let version = |node: &Node| node.status_json()["etcd"]["version"].as_str().unwrap()[..3].to_owned();
-    node.start_settled();
+    node.start_ready();
     for _ in 0..4 {
         snapshots(&node, "save --name pre-upgrade").succeeds();
     }

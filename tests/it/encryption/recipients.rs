@@ -16,7 +16,6 @@ fn statuses(node: &Node) -> Vec<String> {
 fn a_server_manages_snapshots_that_it_cannot_read() {
     let (store, key) = (Store::start(), AgeKey::generate());
     let mut node = started(&format!("{}{}", store.config(), key.config("recipients")));
-    node.wait_event("bootstrap-stored", &[]);
     let (older, name) = (save(&node), save(&node));
     let dir = snapshot_dir(&node);
     assert_eq!(read_manifest(&dir, &name)["seal"], Value::Null);

@@ -104,7 +104,8 @@ fn released_cluster_keeps_its_etcd_until_it_is_upgraded() {
     install(&released, &installed);
     let mut embed = std::process::Command::new("packaging/embed.sh");
     assert!(embed.arg(&installed).arg(outdated.binary().parent().unwrap()).status().unwrap().success());
-    let mut cluster = Cluster::founding(&outdated, 3).with(|node| with_embedded(node, &installed));
+    let mut cluster =
+        Cluster::founding(&outdated, 3).with(|node| with_embedded(node, &installed).with_default_timing());
     cluster.start_ready();
     assert_all_run(&cluster, "3.5");
     let writer = Writer::start(cluster.all(Node::access), 57).at_full_rate();

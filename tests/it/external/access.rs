@@ -8,7 +8,7 @@ use quorate_base::error::ErrorCode;
 use crate::kit::external::ExternalCluster;
 use crate::kit::{Etcd, Node, Ran, eventually, new_authority};
 
-crate::matrix!(passwords_work_after_the_token_expires: v3_6);
+crate::matrix!(passwords_work_after_the_token_expires: usual);
 
 mod cases {
     use super::*;

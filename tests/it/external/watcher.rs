@@ -13,7 +13,7 @@ use crate::kit::external::ExternalCluster;
 use crate::kit::s3::Store;
 use crate::kit::{Etcd, Node, eventually, eventually_or};
 
-crate::matrix!(no_task_route_or_command_changes_the_cluster: v3_5);
+crate::matrix!(no_task_route_or_command_changes_the_cluster: usual);
 
 /// Sends a request to the control socket, and returns the whole response.
 fn request(node: &Node, method: &str, path: &str) -> String {

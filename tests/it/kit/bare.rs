@@ -123,7 +123,7 @@ impl BareEtcd {
         let urls = [format!("https://127.0.0.1:{client}"), peer];
         let mut command = member_command(etcd, name, &dir.path().join("data"), &tls, &urls, &cluster.join(","));
         // Use the timing for a cluster, which the server also switches to once there is another voter.
-        command.args(["--heartbeat-interval=100", "--election-timeout=1000"]);
+        command.arg("--heartbeat-interval=100").arg(format!("--election-timeout={}", node.election_millis()));
         let access = node.access().at_port(client);
         let (process, _) = start_joining(command, || access.hash_kv());
         Self { process, access, _ports: ports, _dir: dir }

@@ -126,8 +126,8 @@ impl ExternalCluster {
             ["--listen-peer-urls", "--initial-advertise-peer-urls"].map(|flag| format!("{flag}={}", peer(member))),
         );
         command.arg(format!("--initial-cluster={}", all.join(","))).arg("--logger=zap");
-        // A busy machine must not cause an election, because tests compare the Raft index.
-        command.arg(if all.len() > 1 { "--election-timeout=5000" } else { "--election-timeout=500" });
+        let election_millis = if all.len() > 1 { super::PATIENT_ELECTION_MILLIS } else { 500 };
+        command.arg(format!("--election-timeout={election_millis}"));
         if self.authority.is_some() {
             let files = [("cert-file", "server.crt"), ("key-file", "server.key"), ("trusted-ca-file", "ca.crt")];
             command.arg("--client-cert-auth").args(files.map(|(flag, name)| format!("--{flag}={}", self.file(name))));

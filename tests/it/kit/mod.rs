@@ -36,6 +36,7 @@ pub mod prometheus;
 pub mod relay;
 pub mod s3;
 pub mod seaweedfs;
+mod settled;
 pub mod share;
 mod skip;
 mod slow_syncs;
@@ -52,10 +53,10 @@ use std::time::{Duration, Instant};
 pub use access::Access;
 pub use bare::{BareEtcd, MemberProcess, member_command, start_joining};
 pub use cluster::{Cluster, TOKEN};
-pub use etcd::Etcd;
+pub use etcd::{Etcd, minor_of_new_clusters};
 pub use hold::FaultHold;
 pub use network::Network;
-pub use node::{Host, Node};
+pub use node::{Host, Node, PATIENT_ELECTION_MILLIS};
 pub use ports::Ports;
 pub use process::{
     assert_no_drafts, copy_dir, delete_dir, drafts_under, etcds_on, eventually_gone, eventually_no_drafts, fake_etcd,

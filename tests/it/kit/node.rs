@@ -1,6 +1,7 @@
 //! A quorate server under test, with its directory, ports, log and processes, and the commands that tests run against
 //! it.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::process::ExitStatusExt as _;
@@ -14,8 +15,8 @@ use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use super::{
-    Access, DEADLINE, Etcd, POLL, Ports, Ran, eventually, eventually_gone, executable, files_under, is_running,
-    network, skip, try_http_get,
+    Access, DEADLINE, Etcd, POLL, Ports, Ran, eventually, eventually_gone, eventually_or, executable, files_under,
+    is_running, network, skip, try_http_get,
 };
 
 /// Where a server runs. A single server uses 127.0.0.1, and each server in a [`super::Cluster`] has its own address or
@@ -40,6 +41,8 @@ impl Default for Host {
 }
 
 const INCIDENT_WINDOW: &str = "QUORATE_TEST_INCIDENT_WINDOW_MS";
+/// The election timeout of a test cluster, in milliseconds. A busy machine exceeds the default of one second.
+pub const PATIENT_ELECTION_MILLIS: u32 = 5000;
 /// A root certificate that has signed nothing.
 const UNUSED_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/kit/unused-root.crt");
 
@@ -88,6 +91,7 @@ pub struct Node {
     /// Whether to leave it to the cluster to print the log of a failed test.
     pub(super) is_quiet: bool,
     is_in_cluster: bool,
+    has_default_timing: bool,
 }
 
 impl Node {
@@ -126,6 +130,7 @@ impl Node {
             log_start: 0,
             is_quiet: false,
             is_in_cluster: true,
+            has_default_timing: std::env::var_os("QUORATE_TEST_DEFAULT_TIMING").is_some_and(|value| value == "1"),
             dir,
         }
     }
@@ -138,7 +143,19 @@ impl Node {
     /// Lets frequent elections and a slow disk degrade the server, as they do outside of tests.
     pub fn reporting_incidents(mut self) -> Self {
         self.env.retain(|(name, _)| name != INCIDENT_WINDOW);
+        self.with_default_timing()
+    }
+
+    /// Keeps quorate's default election timeout. Use it on all servers of a test that is about timing or about the
+    /// defaults, or that also runs a released executable.
+    pub fn with_default_timing(mut self) -> Self {
+        self.has_default_timing = true;
         self
+    }
+
+    /// Returns the election timeout that this server uses in a cluster, unless it is configured.
+    pub fn election_millis(&self) -> u32 {
+        if self.has_default_timing { quorate_config::DEFAULT_ELECTION_MILLIS } else { PATIENT_ELECTION_MILLIS }
     }
 
     /// Turns off the archive of changes, which is on by default. `reason` says why the test cannot work with it.
@@ -346,6 +363,9 @@ impl Node {
         if self.host.loopback != IpAddr::from(Ipv4Addr::LOCALHOST) {
             command.env("QUORATE_TEST_LOOPBACK", self.host.loopback.to_string());
         }
+        if !self.has_default_timing {
+            command.env("QUORATE_TEST_ELECTION_MS", PATIENT_ELECTION_MILLIS.to_string());
+        }
         // Reading the machine's root certificates takes longer than most commands do. Benchmarks include that time.
         if cfg!(feature = "fault-injection") {
             command.env("SSL_CERT_FILE", UNUSED_ROOT).env_remove("SSL_CERT_DIR");
@@ -410,32 +430,57 @@ impl Node {
         assert!(self.launcher.replace(launcher).is_none());
     }
 
-    /// Starts the server and waits until it is ready.
+    /// Starts the server, and waits until it is ready for clients and has settled. See [`Self::wait_ready`].
     #[track_caller]
     pub fn start_ready(&mut self) {
         self.start();
         self.wait_ready();
     }
 
-    /// Waits until `/readyz` reports that the server is ready for clients.
+    /// Waits until the server is ready for clients, and has stored its sealed CAs, its timeline record and its first
+    /// base snapshot. From then on, only a client changes the revision of a single server.
     #[track_caller]
     pub fn wait_ready(&mut self) {
+        self.wait_serving();
+
+        let missing = Cell::new("");
+        let what = || format!("the server's {}. If it cannot store that, call start_serving", missing.get());
+        eventually_or(what, || {
+            self.assert_running();
+            missing.set(self.unsettled_work().unwrap_or(if self.is_serving() { "" } else { "readiness" }));
+            missing.get().is_empty().then_some(())
+        });
+    }
+
+    /// Starts the server, and only waits until it is ready for clients. Use it if the test is about the first moments
+    /// of a server, or keeps the server from settling.
+    #[track_caller]
+    pub fn start_serving(&mut self) {
+        self.start();
+        self.wait_serving();
+    }
+
+    /// Waits until `/readyz` reports that the server is ready for clients.
+    #[track_caller]
+    pub fn wait_serving(&mut self) {
         eventually("the server to be ready", || {
-            if let Some(status) = self.launcher.as_mut().unwrap().try_wait().unwrap() {
-                panic!("the server ended with {status}:\n{}", self.log_since_start());
-            }
+            self.assert_running();
             self.is_serving().then_some(())
         });
     }
 
-    /// Starts a new cluster and waits until quorate has stored its own keys in etcd. Returns the revision at that
-    /// point, which only a client can change afterwards.
+    fn assert_running(&mut self) {
+        if let Some(status) = self.launcher.as_mut().unwrap().try_wait().unwrap() {
+            panic!("the server ended with {status}:\n{}", self.log_since_start());
+        }
+    }
+
+    /// Returns etcd's current revision.
     #[track_caller]
-    pub fn start_settled(&mut self) -> i64 {
-        self.start_ready();
-        self.wait_event("bootstrap-stored", &[]);
-        let answer = self.etcdctl(&["get", "x", "-w", "json"]);
-        serde_json::from_str::<serde_json::Value>(&answer).unwrap()["header"]["revision"].as_i64().unwrap()
+    pub fn revision(&self) -> i64 {
+        eventually("the revision", || {
+            self.access().ask(async |client| Some(client.get("x", None).await.ok()?.header()?.revision()))
+        })
     }
 
     /// Runs the server until it exits. Use this for a start that must fail.

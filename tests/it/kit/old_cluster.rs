@@ -60,8 +60,7 @@ pub fn write_busily(node: &Node, numbers: std::ops::Range<usize>) {
 /// every twelve hours. The last snapshot is up to six hours old, as it is on average.
 pub fn record_past(node: &mut Node, token: &str, period: Duration) {
     let revisions = usize::try_from(period.as_secs() / 10).unwrap();
-    node.start_settled();
-    node.wait_event("archive-base-saved", &[]);
+    node.start_ready();
 
     let mut written = 0;
     for end in (SEGMENTS_PER_SNAPSHOT / 2..revisions).step_by(SEGMENTS_PER_SNAPSHOT) {

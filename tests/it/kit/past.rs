@@ -19,14 +19,12 @@ const PAGE_OBJECTS: i64 = 1000;
 /// a moment just after that write.
 pub fn record_present(node: &mut Node) -> String {
     node.args.push("--etcd-disable-snapshots".into());
-    node.start_settled();
-    node.wait_event("archive-base-saved", &[]);
+    node.start_ready();
     node.etcdctl(&["put", "key", "past"]);
     node.stop();
     let bump = "--cluster-reset-bump-revision=1000000000";
     node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=@latest", bump]).succeeds();
-    node.start_settled();
-    node.wait_event("archive-base-saved", &[]);
+    node.start_ready();
     node.etcdctl(&["put", "key", "present"]);
     let moment = eventually("the upload", || {
         let moment =

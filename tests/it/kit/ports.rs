@@ -1,13 +1,14 @@
 //! Reserves ports for a server, so that tests in different processes never use the same ports.
 
-use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{self, UnixDatagram};
 
 /// Six consecutive free ports, which are reserved until this value is dropped.
 #[derive(Debug)]
 pub struct Ports {
     pub base: u16,
-    _claim: nix::fcntl::Flock<File>,
+    _claim: UnixDatagram,
 }
 
 impl Ports {
@@ -15,16 +16,12 @@ impl Ports {
         // Stay below the kernel's ephemeral port range.
         const FIRST: u16 = 20_000;
         const BLOCKS: u16 = 1_200;
-        // All test processes must share this directory, whatever their TMPDIR is.
-        let dir = std::path::Path::new("/tmp/quorate-test-ports");
-        fs::create_dir_all(dir).unwrap();
         let start = u16::try_from(std::process::id() % u32::from(BLOCKS)).unwrap();
         for step in 0..BLOCKS {
             let base = FIRST + ((start + step) % BLOCKS) * 10;
-            let file = File::options().create(true).append(true).open(dir.join(base.to_string())).unwrap();
-            let Ok(claim) = nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock) else {
-                continue;
-            };
+            // Like a port, an abstract socket is shared by all users, and leaves no file behind.
+            let name = net::SocketAddr::from_abstract_name(format!("quorate-test-ports-{base}")).unwrap();
+            let Ok(claim) = UnixDatagram::bind_addr(&name) else { continue };
             if (0..6).all(|offset| TcpListener::bind(("0.0.0.0", base + offset)).is_ok()) {
                 return Self { base, _claim: claim };
             }

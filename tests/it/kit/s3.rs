@@ -68,6 +68,8 @@ pub enum Fault {
     Close,
     /// Handle the request, but close the connection instead of responding.
     LoseAnswer,
+    /// Wait this long before handling the request.
+    Delay(Duration),
     /// Never respond, and stop reading the request.
     Silence,
     /// Send the response body at one byte per second.
@@ -399,6 +401,9 @@ async fn answer(
     let generator = state.generator.lock().unwrap().clone();
     if let Some(text) = generator.and_then(|generate| generate(&seen)) {
         return Ok(Response::new(Altered::of(s3s::Body::from(text), None)));
+    }
+    if let Some(Fault::Delay(delay)) = &fault {
+        tokio::time::sleep(*delay).await;
     }
     let fault = fault.or_else(|| wrong_customer(&seen, &state));
     match &fault {

@@ -86,7 +86,7 @@ mod cases {
     }
 }
 
-crate::matrix!(the_sealed_cas_are_in_etcd_once_and_come_back: v3_6);
+crate::matrix!(the_sealed_cas_are_in_etcd_once_and_come_back: usual);
 
 fn hex(text: &str) -> String {
     text.bytes().map(|byte| format!("{byte:02x}")).collect()

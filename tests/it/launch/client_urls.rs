@@ -171,7 +171,7 @@ mod cases {
 
 crate::matrix!(
     password_urls_on_etcd: v3_7,
-    open_urls_on_etcd: v3_5,
+    open_urls_on_etcd: usual,
 );
 
 #[test]
@@ -227,7 +227,7 @@ fn records_at(url: &ClientUrl, revision: i64) -> usize {
 fn weak_seal_keeps_open_urls_closed_until_it_is_compacted(node: Node) {
     let mut node = node.env("QUORATE_TOKEN", "password");
     let url = ClientUrl::add(&mut node, OPEN, "http");
-    node.start_settled();
+    node.start_ready();
     assert!(!url.is_served());
     node.hint(ErrorCode::ClientUrlsNotServed, "token rotate");
     let weak_revision = node.status_revision();

@@ -103,7 +103,7 @@ fn server_runs_on_the_mounts_of_a_pod() {
 fn repaired_permissions_are_summarized_in_a_container() {
     let mut node = Node::new(&Etcd::usual());
     let Some(_volume) = Mount::tmpfs(&node.data_dir, "size=1g,mode=0700") else { return };
-    node.start_settled();
+    node.start_ready();
     node.stop();
     assert!(Command::new("chmod").args(["-R", "g+rwX"]).arg(node.server_dir()).status().unwrap().success());
     let _exec = start_in_container(&mut node, "true");

@@ -14,7 +14,7 @@ fn node() -> Option<Node> {
 }
 
 fn newest_version() -> String {
-    Etcd::find("3.6").unwrap().version()
+    Etcd::find(crate::kit::minor_of_new_clusters()).unwrap().version()
 }
 
 /// Returns the directories into which the version for a new cluster has been unpacked.

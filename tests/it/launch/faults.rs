@@ -368,7 +368,7 @@ fn an_impossible_clock_is_refused() {
 #[test]
 fn expired_and_broken_certificates_are_fixed_or_explained() {
     let mut node = Node::new(&Etcd::usual());
-    node.start_settled();
+    node.start_ready();
     node.stop();
     let tls = node.server_dir().join("tls/etcd");
 
@@ -406,7 +406,6 @@ fn expired_and_broken_certificates_are_fixed_or_explained() {
 fn a_log_without_its_end_is_not_gone_on_with() {
     let mut node = Node::new(&Etcd::usual());
     node.start_ready();
-    node.wait_event("bootstrap-stored", &[]);
     for number in 0..60 {
         node.etcdctl(&["put", &format!("key{number}"), &"x".repeat(1000)]);
     }

@@ -71,7 +71,6 @@ fn data_deleted_under_a_running_etcd_is_unhealthy_and_can_still_be_saved() {
 fn certificates_deleted_under_a_running_etcd_are_named_and_come_back() {
     let mut node = quick();
     node.start_ready();
-    node.wait_event("bootstrap-stored", &[]);
     delete_dir(node.server_dir().join("tls"));
     wait_for_problem(&node, "certificate-lost");
     node.stop();

@@ -32,7 +32,7 @@ type Harm = fn(&Path, &Node);
 
 /// Harms a file below `server`, and follows the hint of this problem, once it has `fact`.
 fn comes_back(mut node: Node, (path, harm, code, fact): (&str, Harm, ErrorCode, &str)) {
-    node.start_settled();
+    node.start_ready();
     node.etcdctl(&["put", "before", "1"]);
     harm(&node.server_dir().join(path), &node);
     node.follow(code, fact);

@@ -1,12 +1,12 @@
 //! A start, on every supported etcd.
 
 crate::matrix!(
-    starts_serves_and_stops: v3_6,
-    keeps_every_acknowledged_write_over_kills: v3_6,
-    refuses_arguments_that_this_etcd_does_not_take: v3_6,
+    starts_serves_and_stops: usual,
+    keeps_every_acknowledged_write_over_kills: usual,
+    refuses_arguments_that_this_etcd_does_not_take: usual,
     works_with_etcds_auth: v3_5,
-    renews_certificates_without_a_restart: v3_6,
-    trusts_a_ca_that_was_put_in_place_while_it_ran: v3_6,
+    renews_certificates_without_a_restart: usual,
+    trusts_a_ca_that_was_put_in_place_while_it_ran: usual,
 );
 
 mod cases {

@@ -9,7 +9,7 @@ use crate::kit::database::{Database, Kind};
 use crate::kit::kubernetes::ControlPlane;
 use crate::kit::{Etcd, Node, eventually};
 
-crate::matrix!(hot_key_is_never_rejected: v3_6);
+crate::matrix!(hot_key_is_never_rejected: usual);
 
 mod cases {
     use super::*;

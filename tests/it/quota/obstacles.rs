@@ -8,7 +8,7 @@ use super::{hot_key, node, start_cluster, unwrapped, with_quota, write};
 use crate::archive::start_archiving;
 use crate::kit::{Etcd, Mount, Node, eventually};
 
-crate::matrix!(defragmentation_waits_for_a_snapshot: v3_6);
+crate::matrix!(defragmentation_waits_for_a_snapshot: usual);
 
 /// Runs `act` while a client's snapshot is stalled. The database must be larger than the stream's buffers.
 fn during_snapshot(node: &Node, act: impl FnOnce()) {

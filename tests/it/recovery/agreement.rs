@@ -100,7 +100,7 @@ fn backups_that_change_during_the_prompt_stop_the_restore() {
     let store = Store::start();
     let machine = || Node::new(&Etcd::usual()).config(&format!("{}token: {TOKEN}\n", store.config()));
     let mut node = machine();
-    node.start_settled();
+    node.start_ready();
     let [planned, other] = ["planned", "other"].map(|value| {
         put(&node, "key", value);
         let saved = json(&node.quorate(&["backup", "-ojson"]));

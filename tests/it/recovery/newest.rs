@@ -159,7 +159,7 @@ fn snapshot_restore_refuses_the_end_of_an_archive_that_is_behind() {
 fn restore_if_new_needs_no_archive_but_waits_for_a_mistyped_bucket() {
     let store = Store::start();
     let mut node = server(&store).without_archive("only a snapshot may exist").arg("--restore-if-new=true");
-    node.start_settled();
+    node.start_ready();
     put(&node, "key", "precious");
     node.quorate(&["backup"]).succeeds();
     node.stop();

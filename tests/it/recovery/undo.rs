@@ -11,7 +11,7 @@ use crate::kit::{Etcd, Node};
 fn undone_writes_give_a_note_whose_command_copies_only_them() {
     for is_online in [true, false] {
         let mut node = Node::new(&Etcd::usual());
-        node.start_settled();
+        node.start_ready();
         put(&node, "other", "kept");
         for key in ["/users/1", "/users/2", "/users/3"] {
             put(&node, key, "deleted on purpose");

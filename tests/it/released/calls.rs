@@ -146,7 +146,7 @@ fn wait_healthy(cluster: &Cluster) {
 
 fn run_script(executable: &Path) -> Transcript {
     let store = Store::start();
-    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|mut node| {
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(Node::with_default_timing).with(|mut node| {
         executable.clone_into(&mut node.executable);
         uploading(node, &store)
     });

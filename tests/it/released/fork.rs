@@ -50,7 +50,7 @@ fn writes_the_fixtures() {
         node
     });
 
-    image.start_settled();
+    image.start_ready();
     let shared = put(&image, "key", "shared");
     image.quorate(&["backup"]).succeeds();
     let mut moments = Moments::from([("shared".to_owned(), moment(&image, shared))]);

@@ -98,8 +98,9 @@ fn writes_what_is_kept() {
 
 #[test]
 fn the_data_of_a_released_server_is_opened_whole() {
+    let Some(etcd) = Etcd::find("3.5") else { return };
     for commit in RELEASED {
-        let mut node = Node::new(&Etcd::usual());
+        let mut node = Node::new(&etcd);
         unpack(commit, "server.tar.gz", &node.data_dir);
         let written = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit).join("server.json");
         let written: Value = serde_json::from_str(&fs::read_to_string(written).unwrap()).unwrap();
@@ -124,8 +125,9 @@ fn the_data_of_a_released_server_is_opened_whole() {
 
 #[test]
 fn the_snapshots_and_members_of_a_released_cluster_are_restored() {
+    let Some(etcd) = Etcd::find("3.5") else { return };
     for commit in RELEASED {
-        let mut member = Node::new(&Etcd::usual());
+        let mut member = Node::new(&etcd);
         unpack(commit, "member.tar.gz", &member.data_dir);
         // The others are gone.
         member.run_server_with(&["--cluster-reset"]).succeeds();
@@ -135,7 +137,7 @@ fn the_snapshots_and_members_of_a_released_cluster_are_restored() {
 
         let store = Store::start();
         unpack(commit, "bucket.tar.gz", store.root.path());
-        let mut empty = Node::new(&Etcd::usual()).config(&store.config());
+        let mut empty = Node::new(&etcd).config(&store.config());
         let name = store.objects("prod").into_iter().find(|name| name.starts_with("uploaded-")).unwrap();
         empty.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={name}")]).succeeds();
         empty.start_ready();

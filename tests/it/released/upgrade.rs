@@ -26,7 +26,7 @@ pub(super) fn released_executable(commit: &str) -> Option<PathBuf> {
 #[ignore = "needs the released executable; make soak builds it"]
 fn servers_switch_to_names_during_a_rolling_upgrade() {
     let Some(released) = released_executable("892be88e") else { return };
-    let mut cluster = Cluster::founding(&Etcd::usual(), 3);
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(Node::with_default_timing);
     let Some(dns) = Dns::for_cluster(&mut cluster) else { return };
     cluster.nodes_mut().iter_mut().for_each(|node| node.executable.clone_from(&released));
     cluster.start_ready();
@@ -88,7 +88,7 @@ fn bucket_has_every_write_after_a_rolling_upgrade_from_0_6() {
 fn upgrade_and_restore(commit: &str) {
     let Some(released) = released_executable(commit) else { return };
     let store = Store::start();
-    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|mut node| {
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(Node::with_default_timing).with(|mut node| {
         node.executable.clone_from(&released);
         uploading(node, &store)
     });
@@ -137,7 +137,8 @@ fn upgrade_and_restore(commit: &str) {
 fn mixed_cluster_is_restored_from_either_version() {
     let Some(released) = released_executable("589f65bc") else { return };
     let store = Store::start();
-    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| uploading(node, &store));
+    let mut cluster =
+        Cluster::founding(&Etcd::usual(), 3).with(Node::with_default_timing).with(|node| uploading(node, &store));
     cluster[0].executable.clone_from(&released);
     cluster.start_ready();
     kit::eventually("the founder's restart", || cluster.nodes().iter().find(|node| node.has_event("timing-changed")));
@@ -163,7 +164,7 @@ fn servers_of_0_6() -> Option<(Cluster, Organization)> {
         organization.run(&format!("openssl pkey -in {name}.key -out key && mv key {name}.key"));
     }
 
-    let mut cluster = Cluster::founding(&Etcd::usual(), 3);
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(Node::with_default_timing);
     for node in cluster.nodes_mut() {
         node.executable.clone_from(&released);
     }

@@ -75,7 +75,7 @@ fn older_cas_are_replaced_together_with_the_data_or_not_at_all() {
 #[test]
 fn forgotten_token_can_be_supplied_until_the_server_has_served() {
     let mut source = Node::new(&Etcd::usual()).env("QUORATE_TOKEN", PASSWORD);
-    source.start_settled();
+    source.start_ready();
     source.etcdctl(&["put", "new", "1"]);
     let snapshot = snapshot_dir(&source).join(super::save(&source)).display().to_string();
     source.stop();
@@ -86,7 +86,7 @@ fn forgotten_token_can_be_supplied_until_the_server_has_served() {
         let mut node = Node::new(&Etcd::usual());
         if was_started {
             // The package's instructions start the service, which creates an unused cluster.
-            node.start_settled();
+            node.start_ready();
             node.stop();
         }
 

@@ -14,7 +14,8 @@ crate::on_every_etcd!(keys_are_listed_read_followed_and_compared);
 fn keys_are_listed_read_followed_and_compared(etcd: &Etcd) {
     let minor = etcd.minor;
     let mut node = Node::new(etcd);
-    let start = node.start_settled();
+    node.start_ready();
+    let start = node.revision();
     for (key, value) in [("app/a", "1"), ("app/a", "2"), ("app/b", "1"), ("other", "\u{1b}[2J")] {
         node.etcdctl(&["put", key, value]);
     }
@@ -75,7 +76,8 @@ crate::on_every_etcd!(data_directories_for_a_cluster_are_made);
 /// Three directories for three members, as with etcdutl: they make one cluster with all keys.
 fn data_directories_for_a_cluster_are_made(etcd: &Etcd) {
     let mut node = Node::new(etcd);
-    let start = node.start_settled();
+    node.start_ready();
+    let start = node.revision();
     node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     node.stop();

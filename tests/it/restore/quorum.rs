@@ -45,6 +45,11 @@ fn a_lost_quorum_is_reset_without_losing_a_write(etcd: &Etcd) {
 crate::on_every_etcd!(a_lost_quorum_is_reset_without_losing_a_write);
 
 #[test]
+fn reset_keeps_every_write_on_the_usual_etcd() {
+    a_lost_quorum_is_reset_without_losing_a_write(&Etcd::usual());
+}
+
+#[test]
 fn members_that_are_alive_do_not_notice_the_reset_of_another() {
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd);

@@ -10,7 +10,7 @@ use crate::kit::{BareEtcd, Etcd, Node, Ran, eventually};
 use crate::matrix;
 
 matrix!(
-    a_snapshot_is_restored: v3_6,
+    a_snapshot_is_restored: usual,
     without_a_raise_everything_is_as_it_was: v3_5,
     watchers_and_caches_list_again: v3_7,
     leases_and_logins_are_kept: v3_4,
@@ -21,7 +21,8 @@ mod cases {
 
     pub fn a_snapshot_is_restored(etcd: &Etcd) {
         let mut node = Node::new(etcd);
-        let first = node.start_settled();
+        node.start_ready();
+        let first = node.revision();
         for (key, value) in [("a", "1"), ("a", "2"), ("b", "1"), ("c", "1")] {
             node.etcdctl(&["put", key, value]);
         }
@@ -261,7 +262,7 @@ fn what_is_packed_or_made_elsewhere_is_restored() {
 fn a_node_with_nothing_and_another_address_gets_the_data() {
     let etcd = Etcd::usual();
     let mut node = Node::new(&etcd).config("token: the-old-one\n");
-    node.start_settled();
+    node.start_ready();
     node.etcdctl(&["put", "a", "1"]);
     let snapshot = snapshot_dir(&node).join(save(&node));
     let token = fs::read_to_string(node.server_dir().join("token")).unwrap();
@@ -309,7 +310,8 @@ fn alarms_are_taken_out_and_a_full_database_is_restored() {
 #[test]
 fn a_dry_run_says_it_all_and_touches_nothing() {
     let mut node = Node::new(&Etcd::usual());
-    let first = node.start_settled();
+    node.start_ready();
+    let first = node.revision();
     node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);
     let ran = restore(&node, &name, &["--dry-run"]);

@@ -200,7 +200,8 @@ fn damaged_old_data_stay_where_they_are() {
 #[test]
 fn a_restore_over_lost_data_promises_nothing_that_it_does_not_have() {
     let mut node = Node::new(&Etcd::usual());
-    let first = node.start_settled();
+    node.start_ready();
+    let first = node.revision();
     let revision = format!("revision {}", first + 1);
     node.etcdctl(&["put", "a", "1"]);
     let name = save(&node);

@@ -491,9 +491,6 @@ fn what_a_wrong_clock_dated_ahead_is_not_the_newest_in_the_bucket() {
 fn a_directory_that_is_away_for_a_while_costs_no_upload() {
     let store = Store::start();
     let mut node = started(&store, "");
-    // Writing these files would create the directory again.
-    node.wait_event("timeline-recorded", &[]);
-    node.wait_event("archive-base-saved", &[]);
     store.inject(Fault::Answer(403, "AccessDenied", "Access Denied", vec![]), 0, usize::MAX, is_upload);
     node.quorate(&["etcd-snapshot", "save"]).fails(ErrorCode::UploadPending, &[]);
     let dir = node.server_dir().join("db/snapshots");

@@ -360,7 +360,7 @@ fn failed_pruning_is_a_problem_until_it_succeeds() {
         format!("{}etcd-s3-retention: 1\netcd-snapshot-on-failure: touch {}\n", store.config(), marker.display());
     let mut node =
         node.config(&config).env("QUORATE_TEST_LOOK_MS", "200").arg("--etcd-snapshot-schedule-cron=* * * * *");
-    node.start_settled();
+    node.start_ready();
     for minutes in 1..=2 {
         let offset = node.log_end();
         node.set_clock(minutes * 60);

@@ -306,7 +306,7 @@ fn deep_archive_is_not_restorable_now_unless_changes_are_uploaded() {
     let config = format!("{}etcd-s3-storage-class: DEEP_ARCHIVE\n", moto.config("backups"));
     let node = Node::new(&Etcd::usual()).env("QUORATE_TEST_AT_RISK_MS", "0");
     let mut node = node.config(&format!("{config}etcd-s3-archive: false\n"));
-    node.start_settled();
+    node.start_ready();
     eventually("the reason", || node.status_json()["at_risk"].to_string().contains("storage class").then_some(()));
     node.hint(ErrorCode::BackupsAtRisk, "");
     node.stop();

@@ -14,10 +14,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::kit::s3::Store;
-use crate::kit::{Etcd, MemberProcess, Network, Ran, eventually_or, executable, network, skip};
+use crate::kit::{Etcd, MemberProcess, Network, Ran, eventually_or, executable, minor_of_new_clusters, network, skip};
 
-/// The version of etcd with which a release creates a new cluster.
-const ETCD_MINOR: &str = "3.6";
 pub const S3_HOST: &str = "minio.example.com";
 const S3_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 9);
 /// The network has three hosts, followed by the S3 server.
@@ -56,7 +54,7 @@ pub struct Site {
 impl Site {
     /// Checks whether this machine can run hosts, and skips the test if it cannot.
     pub fn is_supported() -> bool {
-        if Etcd::find(ETCD_MINOR).is_none() || Network::new(0).is_none() {
+        if Etcd::find(minor_of_new_clusters()).is_none() || Network::new(0).is_none() {
             return false;
         }
         let can_mount = Command::new("unshare").args(["--mount", "--uts", "true"]).status().unwrap().success();
@@ -74,7 +72,7 @@ impl Site {
             network.replace_address(node, &address);
             network.add_default_route(node);
         }
-        Self { network, etcd: Etcd::find(ETCD_MINOR).unwrap() }
+        Self { network, etcd: Etcd::find(minor_of_new_clusters()).unwrap() }
     }
 
     /// Starts an S3 server at [`S3_HOST`], on port 9000.

@@ -23,7 +23,8 @@ fn damage(path: &std::path::Path) {
 #[test]
 fn a_snapshot_is_found_by_every_name_that_people_type() {
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
-    let start = node.start_settled();
+    node.start_ready();
+    let start = node.revision();
     node.etcdctl(&["put", "a", "1"]);
     let old = save(&node, &["--name=before-upgrade"]);
     node.etcdctl(&["put", "a", "2"]);
@@ -93,7 +94,8 @@ fn a_snapshot_is_found_by_every_name_that_people_type() {
 #[test]
 fn the_newest_good_one_is_restored_by_its_base_name() {
     let mut node = Node::new(&Etcd::usual()).config("node-name: node\n");
-    let start = node.start_settled();
+    node.start_ready();
+    let start = node.revision();
     node.etcdctl(&["put", "a", "1"]);
     let first = save(&node, &["--name=before-upgrade"]);
     node.etcdctl(&["put", "a", "2"]);
@@ -117,7 +119,6 @@ fn the_newest_good_one_is_restored_by_its_base_name() {
     restore("latest", &[]).fails(ErrorCode::NewestStateMissing, &[&second]);
     std::fs::rename(&aside, &flag).unwrap();
     node.start_ready();
-    node.wait_event("timeline-recorded", &[]);
     assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "1\n");
     node.stop();
     node.run_server_with(&["--cluster-reset", "--cluster-reset-restore-path=latest"])
@@ -126,7 +127,6 @@ fn the_newest_good_one_is_restored_by_its_base_name() {
     for name in [second.as_str(), "latest"] {
         node.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={name}")]).succeeds();
         node.start_ready();
-        node.wait_event("timeline-recorded", &[]);
         assert_eq!(node.etcdctl(&["get", "a", "--print-value-only"]), "2\n");
         node.stop();
     }

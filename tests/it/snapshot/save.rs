@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::kit::{self, Etcd, FaultHold, Mount, Node, eventually, fake_etcd, is_draft};
 
-crate::matrix!(what_is_saved_is_accepted_by_etcd: v3_6);
+crate::matrix!(what_is_saved_is_accepted_by_etcd: usual);
 
 pub fn save(node: &Node, args: &[&str]) -> Value {
     let ran = node.quorate(&[&["etcd-snapshot", "save", "-o", "json"], args].concat());

@@ -129,7 +129,7 @@ fn server_starts_with_a_full_or_read_only_directory_and_a_hanging_bucket() {
     let store = Store::start();
     let mut node = on_share(Node::new(&Etcd::usual()), &store.config());
     let Some(disk) = Mount::tmpfs(&mount_point(&node), "size=1m") else { return };
-    node.start_settled();
+    node.start_ready();
     store.inject(Fault::Silence, 0, usize::MAX, |_| true);
     fs::write(disk.path.join("filler"), vec![0; 2 << 20]).unwrap_err();
     for (options, code) in [("rw", ErrorCode::SnapshotDiskFull), ("ro", ErrorCode::SnapshotDiskReadOnly)] {

@@ -10,7 +10,7 @@ use crate::kit::{Etcd, FaultHold, Mount, Node, Ran, eventually};
 use crate::snapshot::save::{begin, fill, interruptible};
 
 crate::matrix!(
-    a_database_that_history_has_filled_is_emptied: v3_6,
+    a_database_that_history_has_filled_is_emptied: usual,
     near_the_quota_it_is_defragmented_automatically: v3_5,
 );
 
