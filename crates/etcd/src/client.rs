@@ -68,8 +68,16 @@ impl ClientError {
         let is_of_etcd = |status: &tonic::Status| {
             status.code() == tonic::Code::DeadlineExceeded || status.message().contains("request timed out")
         };
-        matches!(self, Self::Timeout)
-            || matches!(self, Self::Etcd(etcd_client::Error::GRpcStatus(status)) if is_of_etcd(status))
+        // The connection has a timeout of its own, which may expire first. tonic reports it as a cancellation.
+        let is_of_connection = |status: &tonic::Status| {
+            status.code() == tonic::Code::Cancelled && status.message() == tonic::TimeoutExpired(()).to_string()
+        };
+
+        match self {
+            Self::Timeout => true,
+            Self::Etcd(etcd_client::Error::GRpcStatus(status)) => is_of_etcd(status) || is_of_connection(status),
+            _ => false,
+        }
     }
 
     /// Checks whether etcd rejected the request because the client has not logged in.
@@ -585,6 +593,8 @@ mod tests {
                 true,
             ),
             (said(tonic::Status::deadline_exceeded("")), true),
+            (said(tonic::Status::from_error(Box::new(tonic::TimeoutExpired(())))), true),
+            (said(tonic::Status::cancelled("context canceled")), false),
             (ClientError::Timeout, true),
             (said(tonic::Status::unavailable("etcdserver: no leader")), false),
             (said(tonic::Status::resource_exhausted("etcdserver: mvcc: database space exceeded")), false),
