@@ -157,7 +157,7 @@ impl TimelineSummary {
 /// Places the snapshots that do not name their timeline.
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotPlacement {
-    /// When each timeline that some file names had begun, in Unix milliseconds.
+    /// When each timeline that some file names had begun, in Unix milliseconds. For a fork, it is a second later.
     begun_ms: BTreeMap<Timeline, u64>,
 }
 
@@ -207,8 +207,13 @@ impl BackupFacts {
             }
         }
 
-        let begun_ms = all.iter().map(|(timeline, summary)| (timeline.clone(), summary.first_ms)).collect();
-        let placement = SnapshotPlacement { begun_ms };
+        // After a fork, a server names the timeline in its snapshots. A snapshot without a timeline from the second of
+        // the fork is therefore older, and may have the very writes that the fork lacks.
+        let begun_ms = all.iter().map(|(timeline, summary)| {
+            let margin_ms = if summary.diverged_from().is_some() { MANIFEST_PRECISION_MS } else { 0 };
+            (timeline.clone(), summary.first_ms.saturating_add(margin_ms))
+        });
+        let placement = SnapshotPlacement { begun_ms: begun_ms.collect() };
         for snapshot in self.snapshots.iter().filter(|snapshot| snapshot.timeline.is_none()) {
             all.entry(placement.timeline_of(snapshot)).or_default().add_snapshot(snapshot);
         }
@@ -221,5 +226,27 @@ impl BackupFacts {
         }
 
         (all, placement)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::record::DivergenceCause;
+
+    #[test]
+    fn snapshot_from_the_second_of_a_fork_belongs_to_the_earlier_timeline() {
+        let first = Timeline::first("a");
+        let known = |record| KnownRecord { id: String::new(), record, trust: Trust::CurrentToken };
+        let created = TimelineRecord::new(first.clone(), RecordReason::Created, "node", 1000);
+        let fork = TimelineRecord::new(first.next(), RecordReason::Continued, "node", 6900)
+            .diverging(ArchivePoint { timeline: first.clone(), revision: 3 }, DivergenceCause::WentBack);
+
+        let facts = BackupFacts { records: vec![known(created), known(fork)], ..BackupFacts::default() };
+        let (_, placement) = facts.summarize();
+
+        for (created_ms, expected) in [(1000, 1), (5000, 1), (6000, 1), (7000, 2)] {
+            assert_eq!(placement.timeline_at("a", created_ms).number, expected, "{created_ms}");
+        }
     }
 }
