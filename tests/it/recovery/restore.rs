@@ -232,6 +232,34 @@ fn a_shared_database_is_restored_online_and_refilled_after_its_loss() {
     first.stop();
 }
 
+/// Regression test. If the database failed right after a restore, a running server still reported the previous cluster
+/// ID, so its newer writes were discarded without a warning.
+#[test]
+fn newer_copy_with_an_outdated_cluster_id_blocks_a_refill() {
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let [mut first, mut second] = start_two(&database);
+    eventually("n2 in n1's record", || {
+        cluster_record(&first).to_string().contains(&second.control_url()).then_some(())
+    });
+    put(&first, "key", "old");
+    first.stop();
+    put(&second, "key", "newest");
+
+    let offset = second.log_end();
+    database.execute("postgres", "ALTER DATABASE cluster ALLOW_CONNECTIONS false");
+    database.execute("postgres", "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'cluster'");
+    second.wait_log_from(offset, "etcd is no longer healthy");
+
+    // Imitate an outage that began before n2's first health check in a restored cluster.
+    let mut record = cluster_record(&second);
+    record["cluster_id"] = "1".into();
+    std::fs::write(second.server_dir().join("cluster.json"), record.to_string()).unwrap();
+
+    let refill = [&format!("--datastore-endpoint={}", database.endpoint("replacement")), "--yes"];
+    restore(&first, &refill).fails(ErrorCode::NewerDataElsewhere, &["--exclude n2"]);
+    second.stop();
+}
+
 #[test]
 fn an_external_etcd_only_gets_data_directories() {
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);

@@ -84,7 +84,11 @@ pub fn is_survivor(backup: BackupPosition<'_>, answer: &SurveyAnswer) -> bool {
     // After a reset or a restore, a lower revision can be the newer state.
     let is_later = answer.lives.iter().any(|earlier| Some(earlier.cluster_id.as_str()) == backup.cluster_id);
     if backup.cluster_id.is_some_and(|cluster_id| cluster_id != answer.cluster_id) {
-        return has_data && is_later;
+        // A server on a shared database adopts a restore before it records the new cluster ID, and cannot record it
+        // while the database is down. Its revision still shows newer data, because a restore bumps the revision.
+        let is_copy_ahead =
+            answer.last_entry.is_none() && answer.revision.is_some_and(|revision| revision >= backup.revision);
+        return is_copy_ahead || (has_data && is_later);
     }
     has_data && answer.revision.is_none_or(|revision| revision >= backup.revision)
 }
@@ -132,6 +136,7 @@ mod tests {
     #[test]
     fn survivors_are_members_with_at_least_the_data_of_the_backup() {
         let other = SurveyAnswer { cluster_id: "c2".into(), ..member(Some(40)) };
+        let other_copy = |revision| SurveyAnswer { last_entry: None, revision: Some(revision), ..other.clone() };
         let lives = vec![Incarnation { cluster_id: "c1".into(), ..Incarnation::default() }];
         for (case, answer, expected) in [
             ("newer", member(Some(51)), true),
@@ -140,6 +145,8 @@ mod tests {
             ("an earlier release", member(None), true),
             ("joining", SurveyAnswer { last_entry: None, ..member(None) }, false),
             ("a shared database's copy", SurveyAnswer { last_entry: None, ..member(Some(51)) }, true),
+            ("a newer copy with an outdated cluster ID", other_copy(50), true),
+            ("a copy from before a restore", other_copy(49), false),
             ("older, but serving", SurveyAnswer { has_quorum: true, ..member(Some(49)) }, true),
             ("reset since the backup", SurveyAnswer { lives, ..other.clone() }, true),
             ("replaced, but serving", SurveyAnswer { has_quorum: true, ..other.clone() }, true),
