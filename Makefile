@@ -54,11 +54,15 @@ WITHOUT_FAULTS = --lib --examples
 
 # `make run` embeds the etcd in this directory instead of a pinned release.
 EMBED ?= $(if $(QUORATE_ETCD_RELEASE),$(ETCDS)/any)
-RUN_ETCDS = $(shell scripts/etcd-for-data.sh $(DATA) $(PINNED))
+RUN_ETCDS = $(if $(EMBED),,$(shell scripts/etcd-for-data.sh $(DATA) $(PINNED)))
+# The version of existing data, if it is not pinned. `make run` up to 0.7.0 has kept that etcd in target/etcd/any.
+UNPINNED = $(filter-out $(PINNED),$(RUN_ETCDS))
 
 run: setup ## Build quickly, embed etcd and start a server under ./data
-	$(if $(EMBED),scripts/fetch-etcd.sh any $(EMBED))
-	$(MAKE) $(BESIDE) quick-executable $(if $(EMBED),,$(addprefix etcd-,$(RUN_ETCDS)))
+	$(if $(and $(EMBED),$(QUORATE_ETCD_RELEASE)),scripts/fetch-etcd.sh any $(EMBED))
+	@$(if $(EMBED),[ -x $(EMBED)/etcd -a -x $(EMBED)/etcdctl ] || { echo 'Put etcd and etcdctl into $(EMBED).' >&2; exit 1; })
+	$(if $(UNPINNED),PATH="$(CURDIR)/$(ETCDS)/any:$$PATH" scripts/fetch-etcd.sh $(UNPINNED) $(ETCDS)/$(UNPINNED))
+	$(MAKE) $(BESIDE) quick-executable $(addprefix etcd-,$(filter $(PINNED),$(RUN_ETCDS)))
 	cp --remove-destination target/quick/debug/quorate target/quick/quorate
 	$(call EMBED_ETCDS,target/quick/quorate,3,$(or $(EMBED),$(addprefix $(ETCDS)/,$(RUN_ETCDS))))
 	exec target/quick/quorate server --data-dir $(DATA)

@@ -180,7 +180,7 @@ pub fn rclone(from: &str, to: &str, endpoint: &str) -> Duration {
 
 /// Returns the version of etcd that new clusters run.
 pub fn default_etcd() -> Etcd {
-    Etcd::usual()
+    Etcd::find(crate::kit::minor_of_new_clusters()).unwrap()
 }
 
 /// Returns how often to repeat a slow measurement, which `QUORATE_BENCH_RUNS` can change.

@@ -30,7 +30,7 @@ esac
 
 # An earlier build as root leaves files that this user cannot replace.
 foreign=$(find "$root/target" -maxdepth 3 -type d ! -user "$(id -u)" ! -writable -print -quit 2>/dev/null || true)
-[ -z "$foreign" ] || fail "cannot write to $foreign. Run this, and try again: sudo chown -R $(id -un): '$root/target'"
+[ -z "$foreign" ] || fail "$foreign belongs to another user. Use a clone of your own, or run: sudo rm -r '$root/target'"
 
 required='' optional=''
 need() { has "$1" || [ -e "$1" ] || required="$required $2"; } # PROGRAM-OR-FILE PACKAGE

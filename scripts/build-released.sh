@@ -22,6 +22,8 @@ fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 git archive "$commit" | tar -x -C "$work"
+# A toolchain that rustup selects for this directory would not apply to the temporary directory.
+PATH=$(rustc --print sysroot)/bin:$PATH
 # In a shared directory, cargo could take this checkout's crates for the crates of that commit.
 export CARGO_TARGET_DIR="$work/target" CARGO_BUILD_BUILD_DIR="$work/target"
 # Up to 0.7.0, the commit defines this profile. In later commits, the profile that it inherits is just as quick.

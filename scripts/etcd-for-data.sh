@@ -3,7 +3,7 @@
 #
 #   etcd-for-data.sh DATA-DIRECTORY PINNED-MINOR...
 #
-# A new cluster gets the last pinned version. Existing data keeps its version, as quorate_plan::etcd_choice decides.
+# A new cluster gets the last pinned version. Existing data keeps its version, and can be upgraded to a later pinned one.
 set -eu
 
 data=${1:?"usage: etcd-for-data.sh DATA-DIRECTORY PINNED-MINOR..."}
@@ -20,7 +20,7 @@ fi
 
 if [ "${recorded:-$newest}" = "$newest" ]; then
     echo "$newest"
-elif printf '%s\n' "$recorded" "$newest" | sort -CV; then
+elif printf '%s\n' "$@" | grep -qxF "$recorded"; then
     echo "$*"
 else
     echo "$recorded"

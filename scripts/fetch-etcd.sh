@@ -1,7 +1,7 @@
 #!/bin/sh
 # Copies etcd, etcdctl and, if available, etcdutl into a directory, without installing a package or starting a service.
 #
-#   fetch-etcd.sh any DIR      any supported version, from the first source that has one (for `make run EMBED=DIR`)
+#   fetch-etcd.sh any DIR      any supported version, from the first source that has one
 #   fetch-etcd.sh 3.5 DIR      a release of that minor version
 #   fetch-etcd.sh 3.5.36 DIR   exactly that release
 #

@@ -92,7 +92,7 @@ class BuildTest(unittest.TestCase):
         self.write("clone/data/server/db/etcd/member/snap/db", "")
 
         for recorded, expected in [
-            ('"3.4.23"', ["3.5", "3.6"]),
+            ('"3.4.23"', ["3.4"]),
             ('"3.5.37"', ["3.5", "3.6"]),
             ("null", ["3.5", "3.6"]),
             ('"3.6.2"', ["3.6"]),
@@ -100,6 +100,13 @@ class BuildTest(unittest.TestCase):
         ]:
             self.write("clone/data/server/cluster.json", f'{{\n  "etcd_version": {recorded},\n}}')
             self.assertEqual(sorted(self.built_etcds("run")), expected, recorded)
+
+    def test_run_refuses_an_incomplete_etcd_directory(self) -> None:
+        etcd = self.write("own/etcd", "the user's build")
+        etcd.chmod(0o755)
+
+        self.assert_refused(self.run_as_user("make", "run", f"EMBED={etcd.parent}"), "etcdctl", str(etcd.parent))
+        self.assertEqual(etcd.read_text(), "the user's build")
 
     def test_run_has_no_fault_injection(self) -> None:
         self.assertNotIn("fault-injection", self.plan("run"))

@@ -1,4 +1,4 @@
-# Runs all tiers of the tests, and all linters.
+# Runs all tiers of the tests, and the Rust linters.
 name: Nightly
 on:
   schedule:

@@ -221,7 +221,7 @@ fn reset_behind_the_bucket_is_reported_by_every_server() {
     let is_from_first = |seen: &Seen| seen.headers.get("authorization").is_some_and(|it| !it.contains("eu-west-1"));
     store.inject(Fault::Answer(403, "AccessDenied", "denied", Vec::new()), 0, usize::MAX, is_from_first);
     first.run_server_with(&["--cluster-reset"]).succeeds();
-    cluster.start_in_order();
+    cluster.nodes_mut().iter_mut().for_each(Node::start_serving);
     eventually("the follower's survey", || {
         (cluster[1].status_json()["snapshots"]["timeline_record"] == "uploaded").then_some(())
     });

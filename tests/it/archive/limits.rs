@@ -47,7 +47,7 @@ fn the_archive_leaves_room_on_a_small_disk() {
     let dir = node.dir.path().join("small");
     let Some(disk) = Mount::tmpfs(&dir, "size=200m,mode=700") else { return };
     let mut node = node.config(&format!("etcd-snapshot-dir: {}\netcd-archive-interval: 1s\n", dir.display()));
-    node.start_ready();
+    node.start_serving();
     node.hint(ErrorCode::ArchiveBehind, "free up space");
     node.quorate(&["etcd-snapshot", "save"]).succeeds();
     assert!(node.is_serving() && !dir.join(".changes").exists());
@@ -104,7 +104,7 @@ fn a_base_gives_way_to_a_snapshot_and_an_idle_archive_writes_nothing() {
     let fault = format!("snapshot::received=1*{}", hold.action());
     let node = archiving(Node::new(&Etcd::usual())).env("FAILPOINTS", &fault);
     let mut node = node.config("etcd-archive-interval: 1s\n");
-    node.start_ready();
+    node.start_serving();
     hold.wait_reached();
     node.quorate(&["etcd-snapshot", "save"]).succeeds();
     wait_restorable(&node);

@@ -266,14 +266,14 @@ fn every_server_learns_of_a_base_that_the_uploader_has_sent() {
 
     let rarely_listing = |node| uploading(node, &store).env("QUORATE_TEST_ARCHIVE_LIST_MS", "3600000");
     let mut cluster = Cluster::joining(&Etcd::usual(), 2).with(rarely_listing);
-    cluster.start_in_order();
-    cluster.nodes().iter().for_each(super::wait_restorable);
-
-    put(&cluster[0], "key", "value");
     let in_bucket = |node: &Node| node.status_json()["archive"]["s3"].clone();
-    eventually("the second server to list the bucket", || {
-        (in_bucket(&cluster[1])["is_base_missing"] == true).then_some(())
-    });
+
+    // The second server only lists the bucket when it starts, so the first server's segment must be there by then.
+    for node in cluster.nodes_mut() {
+        node.start_ready();
+        put(node, "key", "value");
+        eventually("a segment without a base", || (in_bucket(node)["is_base_missing"] == true).then_some(()));
+    }
 
     store.heal();
     cluster[0].signal(Signal::SIGHUP);

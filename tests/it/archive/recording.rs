@@ -150,7 +150,7 @@ fn watch_that_ends_during_the_first_base_leaves_no_gap() {
     let hold = FaultHold::new();
     let faults = format!("{};archive::segment=1*return(eio)", hold.at("snapshot::write"));
     let mut node = Node::new(&Etcd::usual()).env("FAILPOINTS", &faults).arg("--etcd-archive-interval=1h");
-    node.start_ready();
+    node.start_serving();
     hold.wait_reached();
     (0..3).for_each(|_| _ = put(&node, "key", "value"));
     eventually("a second watch", || {

@@ -178,7 +178,7 @@ fn a_disk_that_is_almost_full() {
     let mut node = Node::new(&Etcd::usual());
     fs::create_dir_all(&node.data_dir).unwrap();
     let Some(_mount) = Mount::tmpfs(&node.data_dir, "size=200m") else { return };
-    node.start_ready();
+    node.start_serving();
     let Some(prometheus) = Prometheus::start(&[&node], false) else { return node.stop() };
     prometheus.wait_for("QuorateDiskAlmostFull critical");
     node.stop();

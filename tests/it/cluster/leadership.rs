@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use quorate_base::error::ErrorCode;
 
-use super::members::{cluster, lead, leader, wait_for_voters};
-use crate::kit::{BareEtcd, Etcd};
+use super::members::{cluster, cluster_around, lead, leader, wait_for_voters};
+use crate::kit::{BareEtcd, Etcd, Node};
 
 /// How clients of the other members see a stop of the leader.
 #[derive(Debug)]
@@ -87,7 +87,8 @@ fn leadership_is_moved_before_a_stop() {
 #[test]
 #[ignore = "a measurement"]
 fn measure_the_stop_of_a_leader() {
-    let (mut node, others) = cluster(&Etcd::usual(), &["second", "third"]);
+    let etcd = Etcd::usual();
+    let (mut node, others) = cluster_around(Node::new(&etcd).with_default_timing(), &etcd, &["second", "third"]);
     node.stop();
     for fault in ["", "stop::before_move=return(eio)"] {
         let mut seen = Vec::new();

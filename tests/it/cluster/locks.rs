@@ -105,7 +105,7 @@ const REGISTERED: &str = "registered";
 /// Until the present holder learns that, at its next renewal, it believes that it leads. A reset keeps the lock.
 #[test]
 fn a_lock_has_one_holder_through_a_restore_and_a_reset() {
-    let mut cluster = Cluster::joining(&Etcd::usual(), 3);
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(Node::with_default_timing);
     cluster.start_in_order();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     let tls = cluster[0].access().tls;

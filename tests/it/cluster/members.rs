@@ -49,8 +49,13 @@ pub(super) fn wait_for_voters(node: &Node, count: usize) {
 
 /// A cluster of a node and etcds without a quorate.
 pub(super) fn cluster(etcd: &Etcd, names: &[&str]) -> (Node, Vec<BareEtcd>) {
+    cluster_around(Node::new(etcd), etcd, names)
+}
+
+/// Starts `node`, and joins plain members with these `names` to it.
+pub(super) fn cluster_around(node: Node, etcd: &Etcd, names: &[&str]) -> (Node, Vec<BareEtcd>) {
     // Later it has others, and listens for them.
-    let mut node = Node::new(etcd).arg("--log-format=json").listening();
+    let mut node = node.arg("--log-format=json").listening();
     node.start_ready();
     let others = names.iter().map(|name| BareEtcd::join(&node, etcd, name)).collect();
     if !names.is_empty() {

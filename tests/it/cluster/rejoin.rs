@@ -609,7 +609,9 @@ fn a_reset_is_forced_past_a_server_that_cannot_record_it() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
     let Some(disk) = Mount::tmpfs(&cluster[1].dir.path().join("disk"), "size=300m") else { return };
     cluster[1].data_dir = disk.path.join("data");
-    cluster.start_in_order();
+    cluster[0].start_ready();
+    // The disk is too small for the archive.
+    cluster[1].start_serving();
     cluster[1].quorate(&["etcd-snapshot", "save", "--name=known"]).succeeds();
     cluster[1].stop();
     cluster[0].stop();

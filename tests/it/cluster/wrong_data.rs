@@ -144,7 +144,7 @@ fn member_that_lost_writes_is_named_and_waits_for_the_end_of_maintenance() {
     fs::remove_file(cluster[2].server_dir().join("agreement.json")).unwrap();
     cluster[2].run_server_with(&["--cluster-reset", "--yes"]).fails(ErrorCode::CopiesDiffer, &["lacks writes"]);
     cluster[0].signal_child(nix::sys::signal::Signal::SIGCONT);
-    cluster[2].start_ready();
+    cluster[2].start_serving();
     assert!(!cluster[2].has_event("data-retired"));
 
     eventually("the end of maintenance", || {

@@ -427,7 +427,10 @@ fn what_servers_do_in_turn_works_on_one_database() {
     nodes.iter_mut().for_each(Node::wait_ready);
     eventually("both in the list", || (nodes[0].members()?.len() == 2).then_some(()));
     // `server` is of clusters with an etcd on each.
-    let joining = Node::new(&Etcd::usual()).listening().config(&format!("server: {}\n{TOKEN}", nodes[0].control_url()));
+    let joining = Node::new(&Etcd::usual())
+        .with_default_timing()
+        .listening()
+        .config(&format!("server: {}\n{TOKEN}", nodes[0].control_url()));
     joining.run_server().fails(ErrorCode::DatastoreUnfit, &["PostgreSQL", "datastore-endpoint"]);
     nodes[0].access().put_value("kept", "1").unwrap();
     for command in ["space --free", "rolling-restart", "certificate rotate", "certificate rotate-ca", "token rotate"] {

@@ -50,7 +50,7 @@ macro_rules! scenarios {
 
 scenarios! {
     restore_on_the_wrong_server_leads_to_the_survivor:
-        "init snapshots | backup, wipe 1, recover 1, refused cluster-has-quorum, mistakes, damage 13, recover 1, refused newer-data-elsewhere, repair 3";
+        "init snapshots | backup, wipe 1, serving, recover 1, refused cluster-has-quorum, mistakes, damage 13, recover 1, refused newer-data-elsewhere, repair 3";
     missing_segment_is_named:
         "backup, drop-segment, wipe 123, recover 1 s3://backups/prod/, refused newest-state-missing";
     total_loss_does_not_silently_revert_a_rollback:

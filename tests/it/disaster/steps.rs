@@ -84,6 +84,7 @@ impl World {
             "mistakes" => self.make_mistakes(),
             "repair" => self.undo_mistakes(nodes[0]),
             "drop-segment" => self.drop_segment(),
+            "serving" => _ = self.ledger.next_write(),
             "protected" => self.wait_until_protected(),
             "empty-bucket" => {
                 // Uploads may be adding files meanwhile.

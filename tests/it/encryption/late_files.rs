@@ -29,7 +29,7 @@ fn missing_recipients_pause_backups_until_they_appear() {
 
     fs::remove_file(key.recipients()).unwrap();
     let before = backup_files(&node);
-    node.start_ready();
+    node.start_serving();
     node.hint(ErrorCode::EncryptionUnavailable, "");
     put(&node, "key", "while paused");
     snapshots(&node, "save").fails(ErrorCode::EncryptionUnavailable, &[&key.recipients()]);
@@ -41,7 +41,7 @@ fn missing_recipients_pause_backups_until_they_appear() {
     assert_eq!(backup_files(&node), before);
 
     fs::write(key.recipients(), "").unwrap();
-    node.start_ready();
+    node.start_serving();
     node.hint(ErrorCode::EncryptionUnavailable, "");
     node.run_server_with(&["--print-config"]).succeeds();
 
@@ -98,7 +98,8 @@ fn server_joins_before_its_backup_files_arrive() {
         s3_file.display()
     );
     fs::write(cluster[1].config_path(), late).unwrap();
-    cluster.start_in_order();
+    cluster[0].start_ready();
+    cluster[1].start_serving();
     for code in [ErrorCode::EncryptionUnavailable, ErrorCode::UploadsFailing] {
         cluster[1].hint(code, "");
     }

@@ -140,7 +140,7 @@ fn newest_backup_has_the_new_version_after_an_upgrade() {
 #[test]
 fn older_version_is_refused_right_after_the_first_start() {
     let Some(mut node) = embedded_node() else { return };
-    node.start_ready();
+    node.start_serving();
     eventually("the cluster version", || {
         node.etcd_http_get("/metrics")?.1.contains("cluster_version=\"3.6").then_some(())
     });

@@ -61,13 +61,7 @@ impl Access {
 
     /// Runs `ask` on a new connection in the client's network namespace. Returns `None` if the connection fails.
     pub fn ask<T: Send>(&self, ask: impl AsyncFnOnce(&mut etcd_client::Client) -> Option<T> + Send) -> Option<T> {
-        let run = || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(async { ask(&mut self.connect().await.ok()?).await })
-        };
-        // The caller's thread may already be running a runtime.
-        let ended = std::thread::scope(|scope| scope.spawn(|| self.inside(run)).join());
-        ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        network::block_on(self.namespace.as_deref(), async || ask(&mut self.connect().await.ok()?).await)
     }
 
     /// Writes `key` with a placeholder value. Returns `None` if the write fails.

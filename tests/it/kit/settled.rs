@@ -4,18 +4,26 @@
 //! It looks at the results of that work and not at the log, because a restarted server has nothing new to log.
 
 use std::fs;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
 
-use etcd_client::GetOptions;
+use quorate_base::datadir::DataDir;
+use quorate_etcd::client::EtcdClient;
 use quorate_pki::bootstrap::BOOTSTRAP_KEY_PREFIX;
 use serde_json::Value;
 
-use super::{DEADLINE, Node, http_get_over};
+use super::{DEADLINE, Node, http_get_over, network};
 
 impl Node {
     /// Returns what this server has yet to store, or `None` if it has settled.
     pub(super) fn unsettled_work(&self) -> Option<&'static str> {
         let Some(status) = self.status_from_socket() else { return Some("status") };
+
+        // A release before 0.4.0 keeps no record of its timeline, and reports too little.
+        if ["0.1.", "0.2.", "0.3."].iter().any(|old| status["launcher"]["version"].as_str().unwrap().starts_with(old)) {
+            return None;
+        }
+
         let Some(cluster_id) = status["member"]["cluster_id"].as_str().or(status["cluster_id"].as_str()) else {
             return Some("cluster ID");
         };
@@ -27,7 +35,8 @@ impl Node {
             return Some("timeline record");
         }
         // quorate stores nothing in an external etcd.
-        if status["external"].is_null() && !self.has_stored_cas(cluster_id) {
+        let client_url = status["local_client_url"].as_str().unwrap();
+        if status["external"].is_null() && !self.has_stored_cas(client_url, cluster_id) {
             return Some("sealed CAs");
         }
         None
@@ -37,11 +46,12 @@ impl Node {
     fn status_from_socket(&self) -> Option<Value> {
         // The path of a socket is limited to 107 bytes, but the path of a descriptor is always short.
         let dir = fs::File::open(self.server_dir()).ok()?;
-        let path = format!("/proc/self/fd/{}/quorate.sock", std::os::fd::AsRawFd::as_raw_fd(&dir));
+        let path = format!("/proc/self/fd/{}/quorate.sock", dir.as_raw_fd());
         let socket = UnixStream::connect(path).ok()?;
         socket.set_read_timeout(Some(DEADLINE)).unwrap();
 
-        serde_json::from_str(&http_get_over(socket, "/v1/status").1).ok()
+        let (code, body) = http_get_over(socket, "/v1/status");
+        if code == 200 { serde_json::from_str(&body).ok() } else { None }
     }
 
     fn has_recorded_timeline(&self, cluster_id: &str) -> bool {
@@ -52,21 +62,24 @@ impl Node {
     }
 
     /// After a restore, etcd has the record of the previous cluster until the server replaces it.
-    fn has_stored_cas(&self, cluster_id: &str) -> bool {
-        let is_stored = self.access().ask(async |client| {
-            let found = client.get(BOOTSTRAP_KEY_PREFIX, Some(GetOptions::new().with_prefix())).await.ok()?;
-            let [record] = found.kvs() else { return None };
-            let record: Value = serde_json::from_slice(record.value()).ok()?;
-            Some(record["cluster_id"] == cluster_id)
-        });
-        is_stored == Some(true)
+    fn has_stored_cas(&self, client_url: &str, cluster_id: &str) -> bool {
+        // Connect as the launcher does, which also works if etcd has users or an adopted CA.
+        let data = DataDir::new(&self.data_dir);
+        let read = async || {
+            let mut client = EtcdClient::connect(&data, client_url).await.ok()?;
+            client.own_values_at(BOOTSTRAP_KEY_PREFIX, 0).await.ok()?
+        };
+
+        let found = network::block_on(self.host.namespace.as_deref(), read);
+        let Some([record]) = found.as_ref().map(|found| &found.values[..]) else { return false };
+        serde_json::from_slice::<Value>(record).is_ok_and(|record| record["cluster_id"] == cluster_id)
     }
 }
 
 /// Checks whether the local archive can restore the current timeline, or is turned off.
 fn has_base(archive: &Value, cluster_id: &str) -> bool {
     let local = &archive["local"];
-    let is_restorable = local["revision"].as_i64() > Some(0) && local["is_base_missing"] == false;
+    let is_restorable = local["revision"].as_i64() > Some(0) && local["is_base_missing"] != true;
 
     archive.is_null() || (is_timeline_of(&archive["timeline"], cluster_id) && is_restorable)
 }

@@ -224,7 +224,8 @@ fn versions_completions_and_manual_pages_are_made() {
     if let Some(executable) = crate::kit::embedded_executable() {
         let output = Command::new(executable).args(["version", "-o", "json"]).output().unwrap();
         let version: serde_json::Value = serde_json::from_str(Ran::of(&output).succeeds()).unwrap();
-        assert_eq!(version["etcd"]["version"], Etcd::usual().version());
+        // This field has the oldest of the embedded versions.
+        assert_eq!(version["etcd"]["version"], Etcd::find("3.5").unwrap().version());
         assert_eq!(version["etcd"]["sha256"].as_str().unwrap().len(), 64);
     }
     // The scripts are taken by the shells that they are for.

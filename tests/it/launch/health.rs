@@ -137,7 +137,7 @@ fn a_full_disk_is_unhealthy_and_etcds_last_words_are_shown() {
     let mut node = quick();
     let Some(disk) = Mount::tmpfs(&node.dir.path().join("disk"), "size=300m") else { return };
     node.data_dir = disk.path.join("data");
-    node.start_ready();
+    node.start_serving();
     let filler = disk.path.join("filler");
     let fill = || {
         let free = nix::sys::statvfs::statvfs(&disk.path).unwrap();

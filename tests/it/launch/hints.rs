@@ -89,7 +89,7 @@ fn what_fills_the_disk_of_the_data_is_found() {
     let mut node = node();
     let Some(disk) = Mount::tmpfs(&node.dir.path().join("my disk"), "size=500m,nr_inodes=2000") else { return };
     node.data_dir = disk.path.join("data");
-    node.start_ready();
+    node.start_serving();
     let junk = disk.path.join("junk");
     fs::create_dir(&junk).unwrap();
     nix::fcntl::posix_fallocate(File::create(junk.join("large")).unwrap(), 0, 200 << 20).unwrap();
@@ -101,7 +101,7 @@ fn what_fills_the_disk_of_the_data_is_found() {
     node.stop();
     node.run_server_with(&["--cluster-reset"]).succeeds();
     disk.remount("size=400m");
-    node.start_ready();
+    node.start_serving();
     node.follow(ErrorCode::DiskLow, "--delete-old");
     node.wait_resolved(ErrorCode::DiskLow);
     node.stop();

@@ -59,7 +59,7 @@ impl Template {
         if !has_record {
             node.env.push(("FAILPOINTS".into(), "bootstrap::sealed=return(eio)".into()));
         }
-        node.start_ready();
+        node.start_serving();
         if has_record {
             node.wait_event("bootstrap-stored", &[]);
         }
@@ -285,7 +285,7 @@ fn joiner(subject: &str, state: &str) -> (Cluster, Option<Vec<u8>>) {
     if (subject, state) == ("seal", "missing") {
         cluster[0].env.push(("FAILPOINTS".into(), "bootstrap::sealed=return(eio)".into()));
     }
-    cluster[0].start_ready();
+    cluster[0].start_serving();
     let user = match (subject, state) {
         ("auth", "same") => Some(&["root:secret"][..]),
         ("auth", "wrong") => Some(&["root", "--no-password"][..]),

@@ -38,7 +38,7 @@ fn a_server_with_data_starts_whatever_else_is_wrong_and_waits_for_space() {
     // Five exits at once of any other kind are the end.
     eventually("many exits", || (node.count_events("etcd-exited") > 7).then_some(()));
     fs::remove_file(&full).unwrap();
-    node.wait_ready();
+    node.wait_serving();
     node.wait_event("data-resumed", &[]);
     node.wait_event("certificate-renewed", &["server-ca"]);
     node.wait_code(ErrorCode::PortInUse, &[&port.to_string()]);

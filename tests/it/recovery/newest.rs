@@ -219,7 +219,7 @@ fn download_needs_no_room_for_a_second_copy() {
     let result = restored(&node, &[&url], "offline");
     assert!(result["notes"].to_string().contains("MiB free"), "{result:#}");
     disk.remount("size=400m");
-    node.start_ready();
+    node.start_serving();
     assert_eq!(value(&node, "5").len(), 1 << 20);
     node.stop();
 }

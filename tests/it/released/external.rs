@@ -32,9 +32,10 @@ impl ExternalArchive {
     }
 
     #[track_caller]
-    fn assert_moments_open(&self, node: &Node, place: &str) {
+    fn assert_moments_open(&self, node: &Node, flags: &[&str]) {
         for (value, moment) in &self.moments {
-            assert_eq!(node.quorate(&["etcd-snapshot", "get", place, moment, "key"]).succeeds().trim_end(), *value);
+            let read = node.quorate(&[&["etcd-snapshot", "get", moment, "key"], flags].concat());
+            assert_eq!(read.succeeds().trim_end(), value);
         }
     }
 }
@@ -98,7 +99,7 @@ fn every_moment_opens_from_the_bucket_alone() {
     unpack(COMMIT, "external-bucket.tar.gz", store.root.path());
     let reader = Node::with_binary(None).config(&backup_config(&store));
 
-    ExternalArchive::read().assert_moments_open(&reader, "--s3");
+    ExternalArchive::read().assert_moments_open(&reader, &["--s3"]);
     for (name, value) in [("latest", "second\n"), ("@latest", "newest\n")] {
         assert_eq!(reader.quorate(&["etcd-snapshot", "get", "--s3", name, "key"]).succeeds(), value);
     }
@@ -120,8 +121,7 @@ fn upgraded_server_continues_the_archive() {
     released.moments.insert("upgraded".into(), write(&cluster, &node, "upgraded"));
 
     assert_eq!(timeline(&node), released.timeline);
-    for place in ["--local", "--s3"] {
-        released.assert_moments_open(&node, place);
-    }
+    released.assert_moments_open(&node, &[]);
+    released.assert_moments_open(&node, &["--s3"]);
     node.stop();
 }

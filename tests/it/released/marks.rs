@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use quorate_base::clock;
+use quorate_plan::snapshot_name::taken_at;
 use serde::{Deserialize, Serialize};
 
 use super::backups::KEEP_ARCHIVE;
@@ -45,7 +47,7 @@ impl MarkedServer {
         assert_eq!(status_of(node, place, &self.proven).as_deref(), Some("good"));
         assert_eq!(status_of(node, place, &self.damaged).as_deref(), Some("corrupt"));
 
-        let read = node.quorate(&["etcd-snapshot", "get", place, &self.damaged, KEY]);
+        let read = node.quorate(&["etcd-snapshot", "get", &self.damaged, KEY]);
         read.exits(0, &["may have wrong data"]);
         assert_eq!(read.out.trim_end(), EVIL);
 
@@ -81,6 +83,10 @@ fn writes_the_fixtures() {
     put(&cluster[healthy], "/app/first", "1");
     wait_uploaded(&cluster[victim]);
     let proven = save(&cluster[victim], "proven");
+
+    // An agreement only vouches for a snapshot from an earlier second.
+    let later = taken_at(&proven).unwrap() + 2;
+    eventually("a later second", || (clock::unix_seconds(clock::now()) > later).then_some(()));
     let agreed = put(&cluster[healthy], "/app/early", "1");
     cluster[healthy].etcdctl(&["compaction", &agreed.to_string()]);
     eventually("the agreement", || {
@@ -104,6 +110,8 @@ fn writes_the_fixtures() {
     cluster.stop();
 
     let described = MarkedServer { node: cluster[victim].name.clone(), member_id, proven, damaged, moment };
+    described.assert_backups_are_judged(&cluster[victim], "--s3");
+
     pack(&cluster[victim].data_dir, &to.join("marks-server.tar.gz"));
     pack(store.root.path(), &to.join("marks-bucket.tar.gz"));
     fs::write(to.join("marks.json"), serde_json::to_string_pretty(&described).unwrap() + "\n").unwrap();

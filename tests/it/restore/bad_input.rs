@@ -142,14 +142,14 @@ fn a_disk_that_fills_up_on_the_way_changes_nothing() {
     for (size, is_enough_to_begin) in [("330m", false), ("420m", true)] {
         let mut node = Node::new(&etcd);
         let Some(_mount) = Mount::tmpfs(&node.data_dir, &format!("size={size},mode=700")) else { return };
-        node.start_ready();
+        node.start_serving();
         node.etcdctl(&["put", "a", "1"]);
         let snapshot = node.dir.path().join("snapshot");
         fs::copy(snapshot_dir(&node).join(save(&node)), &snapshot).unwrap();
         node.etcdctl(&["put", "b", "1"]);
         node.stop();
         let ran = restore(&node, snapshot.to_str().unwrap(), &[]);
-        node.start_ready();
+        node.start_serving();
         let expected = if ran.code == Some(0) { "a" } else { "a b" };
         let is_refused = ran.error_code() == Some(ErrorCode::NoSpace);
         assert!(ran.code == Some(0) || is_enough_to_begin || is_refused, "{}", ran.err);

@@ -104,7 +104,7 @@ fn keys_that_were_replaced_are_found_without_a_restart() {
     let config = store.config_without("-key:");
     let mut node = Node::new(&Etcd::usual()).config(&config).env("QUORATE_TEST_UPLOAD_MS", "300").arg("--new-cluster");
     node.env.push(("AWS_SHARED_CREDENTIALS_FILE".into(), path.display().to_string()));
-    node.start_ready();
+    node.start_serving();
     node.quorate(&["etcd-snapshot", "save"]).fails(ErrorCode::UploadPending, &["etcd-s3-secret-key"]);
     write(SECRET_KEY);
     eventually("the upload to succeed", || (store.objects("prod").len() == 1).then_some(()));

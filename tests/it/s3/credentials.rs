@@ -168,7 +168,7 @@ fn a_silent_credential_provider_is_not_the_store() {
     assert_eq!((report.code, &check(&report, "credentials")["result"]), (Some(1), &"BAD".into()));
     // The same of the server's.
     node.env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    node.start_ready();
+    node.start_serving();
     node.quorate(&["etcd-snapshot", "save"]).fails(ErrorCode::UploadPending, &["1 s"]);
     node.wait_code(ErrorCode::UploadPending, &["cause=s3-no-credentials"]);
     node.quorate(&["etcd-snapshot", "ls", "--s3"]).fails(ErrorCode::S3NoCredentials, &["1 s"]);

@@ -148,7 +148,7 @@ fn status_reports_a_key_file_that_cannot_be_stored() {
     let mut node = Node::new(&Etcd::usual()).config(TOKEN_MODE).env("QUORATE_TEST_LOOK_MS", "100");
     node.start_ready();
     let in_the_way = node.server_dir().join("db/snapshots/.keys");
-    fs::create_dir_all(in_the_way.parent().unwrap()).unwrap();
+    fs::remove_dir_all(&in_the_way).unwrap();
     fs::write(&in_the_way, "").unwrap();
     node.quorate(&["token", "rotate"]).succeeds();
     assert!(has_problem(&node, ErrorCode::BackupKeysNotStored));

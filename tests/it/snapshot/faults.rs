@@ -39,7 +39,7 @@ fn a_directory_that_others_could_change_is_closed_or_refused() {
     if nix::unistd::geteuid().is_root() {
         chown(dir.path(), Some(65534), None).unwrap();
         // With data, etcd is not kept waiting.
-        node.start_ready();
+        node.start_serving();
         node.wait_code(ErrorCode::SnapshotDirExposed, &["65534", "chown 0 "]);
         node.stop();
         chown(dir.path(), Some(0), None).unwrap();

@@ -96,7 +96,7 @@ fn a_name_that_cannot_be_made_durable_is_removed_or_named() {
     let mut node = Node::new(&Etcd::usual());
     for packing in ["", "zstd", "zip"] {
         node.env = vec![("FAILPOINTS".into(), "durable::fsync_name=return(eio)".into())];
-        node.start_ready();
+        node.start_serving();
         let compress = format!("--snapshot-compress={packing}");
         let args = if packing.is_empty() { vec![] } else { vec![compress.as_str()] };
         let saved = |node: &Node| node.quorate(&[&["etcd-snapshot", "save"], args.as_slice()].concat());
@@ -106,7 +106,7 @@ fn a_name_that_cannot_be_made_durable_is_removed_or_named() {
         node.stop();
     }
     node.env = vec![("FAILPOINTS".into(), "durable::fsync_name=return(eio);durable::unname=return(eio)".into())];
-    node.start_ready();
+    node.start_serving();
     let ran = node.quorate(&["etcd-snapshot", "save"]);
     let [item] = list(&node).try_into().unwrap();
     let name = item["name"].as_str().unwrap().to_owned();

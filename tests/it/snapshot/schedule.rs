@@ -166,10 +166,10 @@ fn a_failure_is_counted_reported_and_acted_upon() {
         report.display()
     );
     fs::write(node.config_path(), yaml).unwrap();
-    node.start_ready();
+    node.start_serving();
     node.stop();
     node.env = vec![("QUORATE_TEST_CLOCK_SHIFT".into(), (13 * 3600).to_string())];
-    node.start_ready();
+    node.start_serving();
     let said = eventually("the command to be run", || fs::read_to_string(&report).ok().filter(|said| !said.is_empty()));
     assert!(said.starts_with("node: ") && said.contains(dir.to_str().unwrap()), "{said}");
     assert_eq!(node.status_json()["snapshots"]["failures"], 1);

@@ -47,7 +47,7 @@ fn dead_file_server_only_stops_backups() {
         node.signal(Signal::SIGHUP);
         node.wait_event("reload-ended", &["reloaded"]);
         node.stop();
-        node.start_ready();
+        node.start_serving();
     }
     share.set_hanging(false);
     node.wait_resolved(ErrorCode::SnapshotsUnlisted);
@@ -70,7 +70,7 @@ fn dead_file_server_delays_a_new_cluster_but_not_a_join() {
     assert!(!cluster[0].etcd_dir().join("member").exists());
     shares[0].set_hanging(false);
     cluster[0].wait_ready();
-    cluster[1].start_ready();
+    cluster[1].start_serving();
     shares[1].set_hanging(false);
     cluster.stop();
 }
@@ -103,7 +103,7 @@ fn nothing_is_written_below_a_share_that_is_not_mounted() {
     node.stop();
     drop(share);
 
-    node.start_ready();
+    node.start_serving();
     let revision = put(&node, "key", "unmounted");
     node.hint(ErrorCode::SnapshotsUnlisted, "mount");
     node.quorate(&["backup", "--wait"]).fails(ErrorCode::SnapshotDirUnusable, &["mount"]);
@@ -129,13 +129,13 @@ fn server_starts_with_a_full_or_read_only_directory_and_a_hanging_bucket() {
     let store = Store::start();
     let mut node = on_share(Node::new(&Etcd::usual()), &store.config());
     let Some(disk) = Mount::tmpfs(&mount_point(&node), "size=1m") else { return };
-    node.start_ready();
+    node.start_serving();
     store.inject(Fault::Silence, 0, usize::MAX, |_| true);
     fs::write(disk.path.join("filler"), vec![0; 2 << 20]).unwrap_err();
     for (options, code) in [("rw", ErrorCode::SnapshotDiskFull), ("ro", ErrorCode::SnapshotDiskReadOnly)] {
         node.stop();
         disk.remount(options);
-        node.start_ready();
+        node.start_serving();
         node.etcdctl(&["put", "key", options]);
         node.hint(code, "");
     }
