@@ -10,9 +10,14 @@ SHELL := /bin/bash
 
 # Stop before anything is downloaded or compiled.
 ifneq ($(shell uname -s),Linux)
+define NEWLINE
+
+
+endef
 ifneq ($(filter-out help,$(MAKECMDGOALS)),)
 $(error quorate needs Linux. Run it in a container: docker run --rm -it --name quorate -v "$$PWD":/src \
-    -v quorate-target:/src/target -v quorate-data:/src/data -w /src rust:1.95.0-bookworm make $(MAKECMDGOALS))
+    -v quorate-target:/src/target -v quorate-data:/src/data -w /src rust:1.95.0-bookworm \
+    make $(MAKECMDGOALS) $(MAKEOVERRIDES) $(NEWLINE)For a second terminal, run `docker exec -it quorate bash`)
 endif
 endif
 
@@ -35,6 +40,9 @@ OUTDATED_ETCD := 3.5.36
 PINNED := $(shell sed -n 's|^go.etcd.io/etcd/server/v3 v\(3\.[0-9]*\)\..*|\1|p' packaging/etcd.lock | sort -V)
 # The version that most tests run. By default, it is the version that new clusters get.
 TEST_ETCD := $(or $(strip $(QUORATE_TEST_ETCD)),$(lastword $(PINNED)))
+ifneq ($(words $(TEST_ETCD)) $(filter 3.4 3.5 3.6 3.7 $(PINNED),$(TEST_ETCD)),1 $(TEST_ETCD))
+$(error QUORATE_TEST_ETCD must be a minor version of etcd from 3.4 to 3.7, such as $(lastword $(PINNED)))
+endif
 # Embeds the directories $(3) in the executable $(1), with the zstd level $(2).
 EMBED_ETCDS = packaging/embed.sh $(1) $(firstword $(3)) $(2) $(wordlist 2,9,$(3))
 EMBED_PINNED = $(call EMBED_ETCDS,$(1),$(2),$(addprefix $(ETCDS)/,$(PINNED)))
@@ -54,18 +62,18 @@ WITHOUT_FAULTS = --lib --examples
 
 # `make run` embeds the etcd in this directory instead of a pinned release.
 EMBED ?= $(if $(QUORATE_ETCD_RELEASE),$(ETCDS)/any)
-RUN_ETCDS = $(if $(EMBED),,$(shell scripts/etcd-for-data.sh $(DATA) $(PINNED)))
+RUN_ETCDS = $(if $(EMBED),,$(shell scripts/etcd-for-data.sh "$(DATA)" $(PINNED)))
 # The version of existing data, if it is not pinned. `make run` up to 0.7.0 has kept that etcd in target/etcd/any.
 UNPINNED = $(filter-out $(PINNED),$(RUN_ETCDS))
 
 run: setup ## Build quickly, embed etcd and start a server under ./data
-	$(if $(and $(EMBED),$(QUORATE_ETCD_RELEASE)),scripts/fetch-etcd.sh any $(EMBED))
-	@$(if $(EMBED),[ -x $(EMBED)/etcd -a -x $(EMBED)/etcdctl ] || { echo 'Put etcd and etcdctl into $(EMBED).' >&2; exit 1; })
+	$(if $(and $(EMBED),$(QUORATE_ETCD_RELEASE)),scripts/fetch-etcd.sh any "$(EMBED)")
+	@$(if $(EMBED),[ -x "$(EMBED)/etcd" -a -x "$(EMBED)/etcdctl" ] || { echo "Put etcd and etcdctl into $(EMBED)." >&2; exit 1; })
 	$(if $(UNPINNED),PATH="$(CURDIR)/$(ETCDS)/any:$$PATH" scripts/fetch-etcd.sh $(UNPINNED) $(ETCDS)/$(UNPINNED))
 	$(MAKE) $(BESIDE) quick-executable $(addprefix etcd-,$(filter $(PINNED),$(RUN_ETCDS)))
 	cp --remove-destination target/quick/debug/quorate target/quick/quorate
-	$(call EMBED_ETCDS,target/quick/quorate,3,$(or $(EMBED),$(addprefix $(ETCDS)/,$(RUN_ETCDS))))
-	exec target/quick/quorate server --data-dir $(DATA)
+	$(if $(EMBED),packaging/embed.sh target/quick/quorate "$(EMBED)",$(call EMBED_ETCDS,target/quick/quorate,3,$(RUN_ETCDS:%=$(ETCDS)/%)))
+	exec target/quick/quorate server --data-dir "$(DATA)"
 
 # Shares the compiled crates with the tests, but leaves their executable, target/debug/quorate, alone.
 quick-executable:
@@ -76,7 +84,7 @@ quick-executable:
 REMAP = $(CURDIR)=/quorate $(or $(CARGO_HOME),$(HOME)/.cargo)=/cargo
 SAME_BYTES = RUSTFLAGS='$(addprefix --remap-path-prefix=,$(REMAP))' CFLAGS='$(addprefix -ffile-prefix-map=,$(REMAP))'
 # Merge identical functions and strings if Rust links with its own LLD, as it does on amd64. GNU ld cannot do that.
-LLD = $(wildcard $(shell rustc --print sysroot)/lib/rustlib/x86_64-unknown-linux-gnu/bin/gcc-ld/ld.lld)
+LLD = $(wildcard $(shell PATH="$(PATH)" rustc --print sysroot)/lib/rustlib/x86_64-unknown-linux-gnu/bin/gcc-ld/ld.lld)
 MERGE = -Clink-arg=-Wl,--icf=all,-O2
 
 build: setup-build pinned-etcd ## Build the release executable, including etcd: target/release/quorate
@@ -85,7 +93,8 @@ build: setup-build pinned-etcd ## Build the release executable, including etcd: 
 	$(call EMBED_PINNED,target/release/quorate,19)
 
 # The manual comes first, so that a problem with its tool shows before the long build.
-dist: setup-dist docs build ## Build the tarball, the Debian package (if apt exists) and their checksums in target/dist
+dist: setup-dist docs ## Build the tarball, the Debian package (if apt exists) and their checksums in target/dist
+	$(MAKE) --no-print-directory build
 	packaging/dist.sh target/release/quorate target/dist
 
 release: ## Build the packages, the image and the chart for amd64 and arm64 in target/publish
@@ -321,7 +330,7 @@ etcd-3.%:
 	$(if $(filter 3.$*,$(PINNED)),packaging/build-etcd.sh 3.$* $(ETCDS)/3.$*,$(FETCH_ETCD) 3.$* $(ETCDS)/3.$* || [ $$? = 3 ])
 
 test-etcd: etcd-$(TEST_ETCD)
-	@[ -x $(ETCDS)/$(TEST_ETCD)/etcd ] || { echo 'The tests need etcd $(TEST_ETCD). Check QUORATE_TEST_ETCD.' >&2; exit 1; }
+	@[ -x $(ETCDS)/$(TEST_ETCD)/etcd ] || { echo 'The tests cannot run without etcd $(TEST_ETCD).' >&2; exit 1; }
 
 matrix: pinned-etcd
 	$(MAKE) --no-print-directory etcd-3.4 etcd-3.7

@@ -21,12 +21,22 @@ root=$(cd "$(dirname "$0")/.." && pwd)
 # The flags of the C compiler, conda and several test scripts cannot take such a path.
 case $what in run | quick | lint) ;; *)
     for path in "$root" "${CARGO_HOME:-$HOME/.cargo}"; do
-        case $path in *[[:space:]]*)
-            fail "only make run, make test and make lint work if a path has a space. Move or rename: $path" ;;
+        case $path in *[[:space:]\'\"]*)
+            fail "only make run, make test and make lint work if a path has a space or a quote. Move or rename: $path" ;;
         esac
     done
     ;;
 esac
+
+# With make -j, several setups start at once.
+exec 9<"$root/packaging"
+flock --timeout 1800 9 || fail 'another setup is still running in this clone'
+
+# One compiler has to fit into the memory. Swap counts, although it is slow.
+case $what in build | dist | release | bench) needed_mib=3000 ;; *) needed_mib=1800 ;; esac
+memory_mib=$(awk '/^(Mem|Swap)Total:/ { sum += $2 } END { print int(sum / 1024) }' "${QUORATE_TEST_SYSTEM_ROOT:-}/proc/meminfo")
+[ "$memory_mib" -ge "$needed_mib" ] ||
+    fail "the compiler needs $needed_mib MiB of memory, but this machine has $memory_mib MiB. Add memory or swap."
 
 # An earlier build as root leaves files that this user cannot replace.
 foreign=$(find "$root/target" -maxdepth 3 -type d ! -user "$(id -u)" ! -writable -print -quit 2>/dev/null || true)
@@ -153,7 +163,8 @@ if ! has apt-get; then
 elif [ -z "$required$optional" ]; then
     :
 elif as_root true 2>/dev/null; then
-    install_packages
+    # A service that apt starts must not inherit the lock.
+    install_packages 9<&-
 elif [ -n "$required" ]; then
     fail "you cannot install packages. Run this as root, and try again: apt-get update && apt-get install$required$optional"
 fi

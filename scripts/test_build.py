@@ -114,7 +114,7 @@ class BuildTest(unittest.TestCase):
     def test_other_system_gets_a_container_command(self) -> None:
         self.stub("uname", "echo Darwin")
 
-        self.assert_refused(self.run_as_user("make", "run"), "docker run", "make run")
+        self.assert_refused(self.run_as_user("make", "test", "ALL=1"), "docker run", "make test ALL=1 \n")
         self.assertEqual(self.run_as_user("make", "help")[0], 0)
 
     def test_user_who_cannot_install_a_package_gets_the_command_for_root(self) -> None:
@@ -138,6 +138,17 @@ class BuildTest(unittest.TestCase):
         for target in ["build", "dist", "image", "release", "bench", "proof", "test-ci", "soak-faults"]:
             with self.subTest(target):
                 self.assert_refused(self.run_as_user("make", target), "space", str(self.clone))
+
+    def test_machine_with_too_little_memory_is_refused(self) -> None:
+        self.write("system/proc/meminfo", "MemTotal: 1000000 kB\nSwapTotal: 1000000 kB\n")
+        root = str(self.directory / "system")
+
+        self.assertEqual(self.run_as_user("make", "setup", QUORATE_TEST_SYSTEM_ROOT=root)[0], 0)
+        self.assert_refused(self.run_as_user("make", "dist", QUORATE_TEST_SYSTEM_ROOT=root), "1953 MiB")
+
+    def test_unknown_etcd_for_the_tests_is_refused(self) -> None:
+        for version in ["v3.5", "3.5 3.6", "3.6.18", "3.9"]:
+            self.assert_refused(self.run_as_user("make", "test", f"QUORATE_TEST_ETCD={version}"), "minor version")
 
     def test_cargo_target_dir_is_replaced(self) -> None:
         self.stub("cargo", 'echo "in $CARGO_TARGET_DIR"')

@@ -3,7 +3,6 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use crate::archive::wait_restorable;
 use crate::install::machine::Machine;
 use crate::kit::s3::Store;
 use crate::kit::{Etcd, Node, Ran};
@@ -60,8 +59,6 @@ fn what_it_says_about_trying_works() {
     let mut node = Node::new(&Etcd::usual());
     node.data_dir = node.dir.path().join("data");
     node.start_ready();
-    // Unlike a reader, the script could delete its key before the archive has started.
-    wait_restorable(&node);
     let built = node.dir.path().join("target/quick");
     fs::create_dir_all(&built).unwrap();
     std::os::unix::fs::symlink(&node.executable, built.join("quorate")).unwrap();

@@ -61,7 +61,7 @@ impl Template {
         }
         node.start_serving();
         if has_record {
-            node.wait_event("bootstrap-stored", &[]);
+            node.wait_ready();
         }
         node.etcdctl(&["put", "a", "1"]);
         if let Some(user) = auth {
