@@ -218,7 +218,13 @@ impl Scenario {
             self.wait_for_progress(REVISIONS_PER_STEP);
         }
         let verdict = checker.assert_passes();
-        assert!(!verdict.err.contains("Unimplemented"), "some of the traffic was not checked: {}", verdict.err);
+
+        // The traffic includes RangeStream, which etcd only has since 3.7.
+        let lacks_streams = self.cluster[0].status_json()["datastore"] == "etcd" && Etcd::usual().minor < "3.7";
+        let is_unchecked =
+            |line: &str| line.contains("Unimplemented") && !(lacks_streams && line.contains("RangeStream"));
+        assert!(!verdict.err.lines().any(is_unchecked), "some of the traffic was not checked: {}", verdict.err);
+
         for node in self.cluster.nodes() {
             assert!(!node.log().contains("panicked"), "{}", node.log());
         }
