@@ -84,6 +84,11 @@ fn stuck_save_releases_the_database() {
     let Some(share) = mount(&node, &[]) else { return };
     node.start_ready();
     assert!(write_history(&node, "large", 200));
+
+    // A save only copies a large database, and the reported size lags behind the writes.
+    let is_large = || node.status_json()["member"]["db_size"].as_u64() > Some(18 << 20);
+    crate::kit::eventually("the size in the status", || is_large().then_some(()));
+
     std::thread::scope(|scope| {
         scope.spawn(|| node.quorate(&["backup"]).fails(ErrorCode::SnapshotDirUnusable, &[]));
         hold.wait_reached();
