@@ -3,7 +3,7 @@
 #
 #   etcd-for-data.sh DATA-DIRECTORY PINNED-MINOR...
 #
-# A new cluster gets the last pinned version. Existing data keeps its version, and can be upgraded to a later pinned one.
+# A new cluster gets the last pinned version. Existing data keeps its version, and also gets the later pinned versions.
 set -eu
 
 data=${1:?"usage: etcd-for-data.sh DATA-DIRECTORY PINNED-MINOR..."}

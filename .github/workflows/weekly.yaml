@@ -1,4 +1,4 @@
-# Runs each part of `make soak`, `make proof` and `make fuzz` on a machine of its own.
+# Runs each part of `make soak`, `make proof` and `make fuzz` as a separate job.
 name: Weekly
 on:
   schedule:

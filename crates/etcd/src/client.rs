@@ -68,7 +68,7 @@ impl ClientError {
         let is_of_etcd = |status: &tonic::Status| {
             status.code() == tonic::Code::DeadlineExceeded || status.message().contains("request timed out")
         };
-        // The connection has a timeout of its own, which may expire first. tonic reports it as a cancellation.
+        // The channel's request timeout may expire before `with_request_timeout`. tonic reports that as a cancellation.
         let is_of_connection = |status: &tonic::Status| {
             status.code() == tonic::Code::Cancelled && status.message() == tonic::TimeoutExpired(()).to_string()
         };

@@ -309,8 +309,7 @@ fn run(program: &str, args: &[&str]) -> Option<Output> {
     Command::new(program).args(args).output().ok().filter(|output| output.status.success())
 }
 
-/// Runs `act` in the network namespace, on a thread of its own, because the caller's thread may already be running a
-/// runtime.
+/// Runs `act` in the network namespace. It uses a new thread, because the caller's thread may already have a runtime.
 pub fn block_on<T: Send>(namespace: Option<&str>, act: impl AsyncFnOnce() -> T + Send) -> T {
     let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(act());
     let ended = std::thread::scope(|scope| scope.spawn(|| inside(namespace, run)).join());

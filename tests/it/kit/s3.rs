@@ -403,6 +403,7 @@ async fn answer(
         return Ok(Response::new(Altered::of(s3s::Body::from(text), None)));
     }
     if let Some(Fault::Delay(delay)) = &fault {
+        // The delay is the injected fault, so there is no condition to wait for.
         tokio::time::sleep(*delay).await;
     }
     let fault = fault.or_else(|| wrong_customer(&seen, &state));
