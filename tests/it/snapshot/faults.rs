@@ -252,6 +252,11 @@ fn a_manifest_that_cannot_be_read_may_hold_and_what_is_not_whole_does_not_count(
     let manifest = dir.join(".metadata").join(format!("{name}.json"));
     let text = fs::read_to_string(&manifest).unwrap();
     fs::write(&manifest, &text[..text.len() / 2]).unwrap();
+
+    // Without its manifest, the snapshot is dated by its name, whose time can be ahead to keep the names in order.
+    let named_second: u64 = name.rsplit('-').next().unwrap().parse().unwrap();
+    let now = || quorate_base::clock::unix_seconds(quorate_base::clock::now());
+    crate::kit::eventually("a later second", || (now() > named_second).then_some(()));
     for _ in 0..2 {
         save(&node, &[]);
     }
