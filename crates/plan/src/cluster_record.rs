@@ -398,6 +398,20 @@ impl ClusterRecord {
         lives.split_off(lives.len().saturating_sub(MAX_LINEAGE))
     }
 
+    /// Returns the earlier incarnations of a copy of a shared database that now has the ID `cluster_id`. Such a copy
+    /// follows a restore on another server without an entry in `lives`, so its earlier identities count too.
+    #[must_use]
+    pub fn incarnations_of_copy(&self, cluster_id: &str) -> Vec<Incarnation> {
+        let mut lives = self.lives.clone();
+        let served = self.lineage.iter().map(|identity| &identity.cluster_id).chain([&self.cluster_id]);
+        for id in served.filter(|id| !id.is_empty() && *id != cluster_id) {
+            if lives.iter().all(|life| life.cluster_id != *id) {
+                lives.push(Incarnation { cluster_id: id.clone(), ..Incarnation::default() });
+            }
+        }
+        lives
+    }
+
     /// Returns true if the data directory had identities that its lineage does not list.
     #[must_use]
     pub fn had_unknown_identities(&self) -> bool {

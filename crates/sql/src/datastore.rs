@@ -191,12 +191,27 @@ pub fn writes_after(data: &DataDir, member: &DirHandle, earlier: Option<DataVers
 /// Returns the newest revision in the SQLite file in `member` and its write-ahead log, or `None` if it cannot be read.
 #[must_use]
 pub fn sqlite_revision(member: &DirHandle) -> Option<i64> {
+    let [in_file, with_log] = read_number(member, "SELECT rev FROM log ORDER BY id DESC LIMIT 1")?;
+    in_file.max(with_log)
+}
+
+/// Returns the ID of the cluster whose data is in the SQLite file in `member`, or `None` if it cannot be read.
+#[must_use]
+pub fn sqlite_cluster_id(member: &DirHandle) -> Option<u64> {
+    let [in_file, with_log] = read_number(member, "SELECT value FROM setting WHERE name = 'cluster'")?;
+    with_log.or(in_file).map(i64::cast_unsigned)
+}
+
+/// Runs `query` on the SQLite file in `member`, first without and then with its write-ahead log. Either can fail while
+/// a server is writing.
+fn read_number(member: &DirHandle, query: &str) -> Option<[Option<i64>; 2]> {
     let file = member.file(SQLITE_FILE).ok()??;
-    let newest = |connection: rusqlite::Result<Connection>| {
-        connection.ok()?.query_row("SELECT rev FROM log ORDER BY id DESC LIMIT 1", [], |row| row.get(0)).ok()
-    };
+    let read = |connection: rusqlite::Result<Connection>| connection.ok()?.query_row(query, [], |row| row.get(0)).ok();
+
     let has_log = member.stat(SQLITE_WAL_FILE).ok().flatten().is_some_and(|log| log.is_file() && log.len() > 0);
-    newest(open_immutable(&file)).max(has_log.then(|| newest(open_with_log(&file))).flatten())
+    let in_file = read(open_immutable(&file));
+    let with_log = if has_log { read(open_with_log(&file)) } else { None };
+    Some([in_file, with_log])
 }
 
 /// Opens a database and its write-ahead log read-only. In exclusive mode, SQLite keeps the index of the log in memory

@@ -260,6 +260,44 @@ fn newer_copy_with_an_outdated_cluster_id_blocks_a_refill() {
     second.stop();
 }
 
+/// Regression test. After a restore without a bump, the newer copy has the lower revision.
+#[test]
+fn copy_that_has_followed_a_restore_without_a_bump_blocks_a_refill() {
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let [mut first, mut second] = start_two(&database);
+    eventually("n2 in n1's record", || {
+        cluster_record(&first).to_string().contains(&second.control_url()).then_some(())
+    });
+    second.stop();
+    second.args.push("--cluster-reset-bump-revision=0".into());
+    second.start_ready();
+
+    put(&second, "key", "good");
+    second.quorate(&["backup", "--name=good"]).succeeds();
+    for _ in 0..50 {
+        put(&first, "key", "bad");
+    }
+    first.stop();
+    let outdated = cluster_record(&second);
+    restore(&second, &["good", "--yes"]).succeeds();
+    put(&second, "key", "newest");
+
+    let offset = second.log_end();
+    database.execute("postgres", "ALTER DATABASE cluster ALLOW_CONNECTIONS false");
+    database.execute("postgres", "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'cluster'");
+    second.wait_log_from(offset, "etcd is no longer healthy");
+
+    // Imitate a server that has followed the restore, both before and after its next health check.
+    let mut updated = cluster_record(&second);
+    updated["lives"] = serde_json::json!([]);
+    let refill = [&format!("--datastore-endpoint={}", database.endpoint("replacement")), "--yes"];
+    for record in [outdated, updated] {
+        std::fs::write(second.server_dir().join("cluster.json"), record.to_string()).unwrap();
+        restore(&first, &refill).fails(ErrorCode::NewerDataElsewhere, &["--exclude n2"]);
+    }
+    second.stop();
+}
+
 #[test]
 fn an_external_etcd_only_gets_data_directories() {
     let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);

@@ -220,14 +220,16 @@ pub fn record_quorum(
     })
 }
 
-/// Restores the cluster's earlier incarnations to a record that has none.
+/// Restores the cluster's earlier incarnations to a record that has none. On a shared database, they also replace the
+/// list from an earlier `epoch`, because a restore on another server does not update this server's record.
 ///
 /// # Errors
 /// Fails if the record cannot be read or written.
 pub fn restore_incarnations(data: &DataDir, epoch: u64, lives: Vec<Incarnation>) -> Result<(), RecordWriteError> {
     change(data, |record| {
         // Do not create a record if the file does not exist.
-        let lacks = record.lives.is_empty() && record != ClusterRecord::default();
+        let is_outdated = record.epoch < epoch && data.datastore().is_some_and(Datastore::is_shared);
+        let lacks = (record.lives.is_empty() || is_outdated) && record != ClusterRecord::default();
         Ok(lacks.then(|| ClusterRecord { epoch: record.epoch.max(epoch), lives, ..record }))
     })
 }

@@ -84,8 +84,8 @@ pub fn is_survivor(backup: BackupPosition<'_>, answer: &SurveyAnswer) -> bool {
     // After a reset or a restore, a lower revision can be the newer state.
     let is_later = answer.lives.iter().any(|earlier| Some(earlier.cluster_id.as_str()) == backup.cluster_id);
     if backup.cluster_id.is_some_and(|cluster_id| cluster_id != answer.cluster_id) {
-        // A server on a shared database adopts a restore before it records the new cluster ID, and cannot record it
-        // while the database is down. Its revision still shows newer data, because a restore bumps the revision.
+        // A server of version 0.7.0 on a shared database reports the ID in its record, which can be outdated. Its
+        // revision usually still shows newer data, because a restore bumps the revision.
         let is_copy_ahead =
             answer.last_entry.is_none() && answer.revision.is_some_and(|revision| revision >= backup.revision);
         return is_copy_ahead || (has_data && is_later);

@@ -108,7 +108,7 @@ fn supersedes_stored_entry(own: &ClusterEntry, stored: Option<&ClusterEntry>) ->
 }
 
 /// Copies the list of earlier incarnations from `cluster.json` to etcd. The copy in etcd is only read back if
-/// `cluster.json` has lost the list, because any client can write to etcd.
+/// `cluster.json` lacks the list, because any client can write to etcd.
 async fn share_incarnations(
     service: &ClusterService,
     etcd: &mut EtcdClient,
@@ -118,7 +118,10 @@ async fn share_incarnations(
     let of_data = data.clone();
     let Some(record) = blocking(move || record_file::load(&of_data)).await?? else { return Ok(()) };
     let stored = ClusterEntry::read(etcd).await?.filter(|entry| entry.cluster_id == facts.cluster_id);
-    if !record.lives.is_empty() && record.cluster_id == facts.cluster_id {
+    let has_followed_restore = service.context.binary.datastore.is_shared()
+        && stored.as_ref().is_some_and(|stored| stored.epoch > record.epoch);
+
+    if !record.lives.is_empty() && record.cluster_id == facts.cluster_id && !has_followed_restore {
         let cluster_id = record.cluster_id;
         let epoch = record.epoch;
         let lives = record.lives;

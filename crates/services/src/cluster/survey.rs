@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_base::datadir::DataDir;
+use quorate_base::datadir::{DataDir, Datastore};
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::raft::LogPosition;
@@ -20,6 +20,7 @@ use quorate_plan::reset_check;
 use quorate_plan::reset_check::AnnounceRequest;
 use quorate_recovery::revision::database_revision;
 use quorate_recovery::{retired, vote};
+use quorate_sql::datastore;
 
 use crate::cluster::view::ViewService;
 use crate::maintenance_mode::MaintenanceModeService;
@@ -44,7 +45,7 @@ impl StartingServer {
         let known = self.record.servers.iter().find(|server| server.member_id == request.member_id);
         // After a crash, etcd's database lacks the last writes until etcd has applied the WAL. SQLite's is complete.
         let is_sql = self.data.datastore().is_some_and(|found| !found.is_etcd());
-        Ok(SurveyAnswer {
+        let answer = SurveyAnswer {
             node: self.node.clone(),
             member_name: self.record.member_name.clone(),
             epoch: self.record.epoch,
@@ -64,8 +65,27 @@ impl StartingServer {
             maintenance_until: None,
             clock: Some(clock::unix_seconds(clock::now())),
             heard: None,
-        })
+        };
+        with_identity_of_copy(answer, &self.data, &self.record, request).await
     }
+}
+
+/// Takes the cluster ID from the local copy of a shared database, if the request compares the servers' data. The record
+/// is only updated by a health check, which fails if the database is lost right after a restore.
+async fn with_identity_of_copy(
+    answer: SurveyAnswer,
+    data: &DataDir,
+    record: &ClusterRecord,
+    request: &SurveyRequest,
+) -> Result<SurveyAnswer, AppError> {
+    if !request.with_last_entry || !data.datastore().is_some_and(Datastore::is_shared) {
+        return Ok(answer);
+    }
+
+    let data = data.clone();
+    let in_copy = blocking(move || datastore::sqlite_cluster_id(&data.open_member().ok()??)).await?;
+    let cluster_id = in_copy.map_or_else(|| answer.cluster_id.clone(), |id| format!("{id:x}"));
+    Ok(SurveyAnswer { lives: record.incarnations_of_copy(&cluster_id), cluster_id, ..answer })
 }
 
 /// Returns the cluster's earlier incarnations, with their end times expressed in this server's current clock.
@@ -161,7 +181,7 @@ pub async fn answer(
 
     // Prefer etcd's cluster ID, because the record is written shortly after the member first becomes healthy.
     let serves = facts.map_or_else(|| record.current_cluster_id().to_owned(), |facts| facts.cluster_id);
-    Ok(SurveyAnswer {
+    let answer = SurveyAnswer {
         node: service.context.config.node_name.clone(),
         member_name: view.cluster.context.member_name.clone(),
         epoch: service.context.epoch,
@@ -180,7 +200,8 @@ pub async fn answer(
         // The fault point lets a test imitate version 0.1.0, which does not send its clock.
         clock: faults::point("survey::clock").ok().map(|()| clock::unix_seconds(clock::now())),
         heard: None,
-    })
+    };
+    with_identity_of_copy(answer, &service.context.data, &record, request).await
 }
 
 #[cfg(test)]
