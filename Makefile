@@ -188,9 +188,10 @@ list-weekly:
 	@printf '%s\n' $(filter-out soak-faults,$(SOAK_PARTS)) proof fuzz
 	@printf 'soak-faults QUORATE_TEST_ETCD=%s\n' $(PINNED)
 
-# Run the property tests and the simulation of a shared database with new seeds.
+# Run the property tests and the simulation of a shared database with new seeds, and the larger models of recoveries.
 soak-models: setup-test
 	PROPTEST_RNG_SEED=$(SEED) $(RUN_TESTS) --lib
+	$(SEEDED_TEST) --lib --ignored --show-output rejoin::model::
 	QUORATE_TEST_SIMULATIONS=40 $(SEEDED_TEST) --lib --show-output simulation::
 
 # Run the enumerated and random disasters, and lose a server at every step of a restore.

@@ -51,6 +51,7 @@ mod server;
 mod server_table;
 mod silence;
 mod space;
+mod split_warning;
 mod status;
 mod timeline_record;
 mod token;

@@ -151,7 +151,8 @@ fn ask_server<R: Serialize, T: DeserializeOwned + Send>(
 
 /// Waits until the server is serving again after a recovery that left `size` bytes of data.
 /// Returns a warning if the bucket has no record of the operation.
-pub(super) fn wait_until_serving(data: &DataDir, size: u64) -> Result<Option<String>, AppError> {
+pub(super) fn wait_until_serving(config: &Config, size: u64) -> Result<Option<String>, AppError> {
+    let data = &config.data();
     interrupt::set_message("the recovery is complete, and the server is starting; to check: quorate status");
     let target = ControlTarget::Local(data.clone());
     let mut progress = ProgressDisplay::new("starting the server");
@@ -166,6 +167,8 @@ pub(super) fn wait_until_serving(data: &DataDir, size: u64) -> Result<Option<Str
             Ok(status) => status.reason,
             Err(failure) => Some(failure.to_report().message),
         };
+        quorate_recovery::unserved::check_not_blocked(config)?;
+
         // Once the process has exited, there is nothing left to wait for.
         if begun.elapsed() >= limit || startup_status::read(data.root()).is_none() {
             let report = ErrorReport::of(&NotServingYet);

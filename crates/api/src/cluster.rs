@@ -58,6 +58,9 @@ pub struct ClusterInfo {
     pub members: Vec<ClusterMember>,
     /// The size of the database in bytes, which a joining server has to copy.
     pub db_size: u64,
+    /// The number of founders, until the cluster has had that many voters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub founders: Option<usize>,
 }
 
 /// The response to `POST /v1/bootstrap`, which gives a joining server the cluster's CAs.

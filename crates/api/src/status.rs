@@ -282,6 +282,9 @@ pub struct LauncherStatus {
     pub pid: u32,
     /// The start time, in RFC 3339 format.
     pub started: String,
+    /// True if this server has created the cluster, and has yet to restart etcd with its final settings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_founding: bool,
 }
 
 /// The status of the etcd process that the server supervises.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::datadir::startup_status;
 use crate::environment;
 use crate::error::Advice;
+use crate::text::capitalize;
 use sd_notify::NotifyState;
 
 /// The systemd watchdog, which expects a keep-alive notification at regular intervals.
@@ -67,6 +68,13 @@ pub fn waiting_for(status: &str, next: Option<&str>) {
 pub fn waiting_with_advice(status: &str, advice: Option<Advice>) {
     startup_status::note_with_advice(status, advice);
     send(&[NotifyState::Status(status)]);
+}
+
+/// Like [`waiting_with_advice`], for a wait that only the operator can end. The status line then has the advice too.
+pub fn waiting_for_operator(status: &str, advice: Advice) {
+    let line = format!("{status}. {}", capitalize(&advice.text));
+    startup_status::note_with_advice(status, Some(advice));
+    send(&[NotifyState::Status(&line)]);
 }
 
 /// Reports what the startup is waiting for, and asks systemd to wait at least `extension` longer before it times out.

@@ -19,6 +19,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::incarnation::{AnnouncedReset, Incarnation, LastQuorum};
+use crate::recovered::RecoveredData;
 
 /// The version of the file format that this release writes.
 pub(crate) const VERSION: u32 = 2;
@@ -138,6 +139,12 @@ pub struct ClusterRecord {
     /// The most members that the cluster has had since its last recovery, if it has ever been recovered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub most_members: Option<usize>,
+    /// The number of founders, until the cluster has had that many voters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub founders: Option<usize>,
+    /// Set if a reset, restore or undo has made this server the only member, unless its first start is not guarded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovered: Option<RecoveredData>,
     /// Why the local data must no longer be used. It is replaced once the other servers respond with a quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub distrusted: Option<String>,
@@ -147,6 +154,10 @@ pub struct ClusterRecord {
     /// The control URLs of servers that were in the cluster before its last reset or restore, and have not rejoined.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_servers: Vec<String>,
+    /// The control URLs of servers of another cluster that this server only knows because they have surveyed it. Only
+    /// `--rejoin` asks them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rivals: Vec<String>,
     /// The earlier identities of this data directory, the oldest first.
     #[serde(default)]
     pub lineage: Vec<MemberIdentity>,

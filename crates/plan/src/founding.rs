@@ -5,6 +5,8 @@
 //! gives its grant to one proposer at a time. It only moves the grant if the earlier proposer can no longer bootstrap,
 //! because that proposer has given its own grant away. At most one proposer can therefore collect all grants.
 //!
+//! A founder only gives its grant if it can connect to the proposer, because it could not join the cluster otherwise.
+//!
 //! A majority is not enough. A replaced founder and a wiped founder could form a majority with no data, while the third
 //! founder is down and has all the data. Starting a proposer with `--new-cluster` lowers the requirement to a majority,
 //! and overrides grants to a proposer that does not respond.
@@ -89,6 +91,23 @@ pub struct FounderGrant<Name> {
     pub has_begun: bool,
 }
 
+impl<Name> FounderGrant<Name> {
+    /// Returns the number of grants that the proposer needs, including its own.
+    #[must_use]
+    pub fn needed_grants(&self) -> usize {
+        if self.is_override { quorum(self.list.len()) } else { self.list.len() }
+    }
+}
+
+/// How the other founders will connect to a proposer once it has created the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProposerPorts<Name> {
+    /// The URLs of the proposer's control API and of its peer port. Until etcd starts, the control API is served on both.
+    pub urls: Vec<Name>,
+    /// The random ID with which the proposer responds there.
+    pub instance: String,
+}
+
 /// A proposer's request for another founder's grant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantRequest<Name> {
@@ -105,6 +124,9 @@ pub struct GrantRequest<Name> {
     pub restores: bool,
     /// The founders that have already given their grant to this attempt.
     pub granted_by: Vec<Name>,
+    /// The founder only gives its grant if it can reach these. Versions up to 0.7.0 neither send nor check them.
+    #[serde(default = "Option::default", skip_serializing_if = "Option::is_none")]
+    pub ports: Option<ProposerPorts<Name>>,
 }
 
 /// A founder's response to a [`GrantRequest`].
@@ -183,8 +205,7 @@ impl<Name: Clone + Ord> FounderState<Name> {
             return false;
         };
         let count = self.list.iter().filter(|name| granted_by.contains(name)).count();
-        let needed = if grant.is_override { quorum(self.list.len()) } else { self.list.len() };
-        grant.proposer == self.own && granted_by.contains(&self.own) && count >= needed
+        grant.proposer == self.own && granted_by.contains(&self.own) && count >= grant.needed_grants()
     }
 
     /// Returns true if this founder should propose itself, because it has the lowest name of all reachable founders or
@@ -259,6 +280,7 @@ mod tests {
             is_override: false,
             restores: false,
             granted_by: granted_by.to_vec(),
+            ports: None,
         }
     }
 

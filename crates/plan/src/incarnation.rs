@@ -69,6 +69,15 @@ pub fn end_with_backup(lives: &mut Vec<Incarnation>, cluster_id: &str, restored:
     affected.for_each(|life| (life.ended_at, life.restored) = (Some(LogPosition::default()), None));
 }
 
+/// Returns the incarnations that the last recovery has ended, which are those at the end of `lives` with the same time.
+///
+/// If the result of that recovery is replaced before it has been served, they only end with the second recovery. A
+/// quorum between the two is then no reason to keep their data, just as if there had only been the second recovery.
+pub fn ended_last(lives: &[Incarnation]) -> impl Iterator<Item = &Incarnation> {
+    let last = lives.last().and_then(|life| life.ended);
+    lives.iter().rev().take_while(move |life| last.is_some() && life.ended == last)
+}
+
 impl Incarnation {
     /// Records the current time as the end of this incarnation, unless an end is already recorded.
     pub fn end_now(&mut self) {

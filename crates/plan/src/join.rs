@@ -87,26 +87,22 @@ pub fn final_obstacle(all: &[JoinObstacle]) -> Option<usize> {
     refusal.or_else(|| (!all.is_empty() && !all.contains(&JoinObstacle::Passing)).then_some(0))
 }
 
-/// How long a joiner and the members may be unable to reach each other before the join fails. A restarting etcd or a
-/// busy machine can be unresponsive for several seconds.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How long a DNS name may take to lead to a server's new address. In Kubernetes, the record changes a few seconds
 /// after the pod has started, and the previous answer is cached for 30 seconds.
 pub const DNS_UPDATE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Returns true if a refusal with this code ends the join. `since` is how long the join has been refused for the same
-/// reason.
+/// Returns true if a refusal with this code ends the join. A closed port and a wrong clock are repaired outside
+/// quorate, so they never do, however long they have lasted.
 #[must_use]
-pub fn is_final(code: ErrorCode, since: Duration) -> bool {
-    code != ErrorCode::PeerUnreachable || since >= UNREACHABLE_TIMEOUT
+pub fn is_final(code: ErrorCode, _since: Duration) -> bool {
+    !matches!(code, ErrorCode::PeerUnreachable | ErrorCode::CertificateNotValidNow)
 }
 
 /// Like [`is_final`], for a joiner that advertises a DNS name. An outdated name can also lead to another server, which
-/// does not have the expected certificate.
+/// does not have the expected certificate. `since` is how long the join has been refused for the same reason.
 #[must_use]
 pub fn is_final_with_names(code: ErrorCode, since: Duration) -> bool {
-    !matches!(code, ErrorCode::PeerUnreachable | ErrorCode::ServerNotTrusted) || since >= DNS_UPDATE_TIMEOUT
+    is_final(code, since) && (code != ErrorCode::ServerNotTrusted || since >= DNS_UPDATE_TIMEOUT)
 }
 
 /// Checks that a joiner's settings (`own`) are compatible with the cluster's settings.
@@ -219,9 +215,25 @@ mod tests {
         ] {
             assert_eq!(final_obstacle(obstacles), ends, "{obstacles:?}");
         }
-        assert!(is_final(ErrorCode::NodeNameTaken, Duration::ZERO));
-        assert!(!is_final(ErrorCode::PeerUnreachable, Duration::ZERO), "an etcd that is being restarted");
-        assert!(is_final(ErrorCode::PeerUnreachable, Duration::from_secs(6)));
+    }
+
+    #[test]
+    fn joiner_outlasts_a_closed_port_and_a_wrong_clock() {
+        let day = Duration::from_secs(86_400);
+        for (code, since, without_names, with_names) in [
+            (ErrorCode::NodeNameTaken, Duration::ZERO, true, true),
+            (ErrorCode::WrongToken, Duration::ZERO, true, true),
+            (ErrorCode::ServerNotTrusted, Duration::ZERO, true, false),
+            (ErrorCode::ServerNotTrusted, day, true, true),
+            (ErrorCode::PeerUnreachable, day, false, false),
+            (ErrorCode::CertificateNotValidNow, day, false, false),
+        ] {
+            assert_eq!(
+                (is_final(code, since), is_final_with_names(code, since)),
+                (without_names, with_names),
+                "{code}"
+            );
+        }
     }
 
     fn member(id: &str, name: &str, url: &str, is_learner: bool) -> ListedMember {

@@ -20,7 +20,7 @@
 //!
 //! | Topic | Modules |
 //! |---|---|
-//! | Starting a server | [`start`], [`founding`], [`join`], [`rejoin`], [`clone`] |
+//! | Starting a server | [`start`], [`founding`], [`join`], [`rejoin`], [`recovered`], [`clone`] |
 //! | Running etcd | [`child`], [`defrag`], [`rolling`], [`roster`], [`timeout`] |
 //! | Health and checks | [`health`], [`cluster_health`], [`disk_space`], [`condition`], [`check_row`], [`incident`] |
 //! | Members with wrong data | [`agreement`], [`doubt`] |
@@ -70,6 +70,7 @@ pub mod membership;
 mod multipart;
 mod orphan;
 pub mod range_pages;
+pub mod recovered;
 pub mod rejoin;
 pub mod renewal;
 pub mod reset_check;

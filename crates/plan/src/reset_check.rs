@@ -265,22 +265,12 @@ mod tests {
     fn answer(node: &str, cluster_id: &str, has_quorum: bool, index: u64) -> SurveyAnswer {
         SurveyAnswer {
             node: node.into(),
-            member_name: String::new(),
             epoch: 1,
             cluster_id: cluster_id.into(),
-            lives: Vec::new(),
             has_quorum,
             is_member: has_quorum,
-            is_crashing: false,
-            removal: None,
-            applied: None,
-            committed: None,
             last_entry: Some(LogPosition { term: 2, index }),
-            revision: None,
-            free: None,
-            maintenance_until: None,
-            clock: None,
-            heard: None,
+            ..SurveyAnswer::default()
         }
     }
 

@@ -119,7 +119,8 @@ fn retire(data: &DataDir, record: &ClusterRecord, was_unused: bool, now: u64) ->
         let has_no_writes = data.open_member()?.is_some_and(|member| was_never_written(&member).unwrap_or(false));
         let is_empty =
             has_no_writes && read.is_some_and(|read| read.summary.keys == 0 && read.summary.auth_revision <= 1);
-        if !was_unused && !is_empty {
+        let is_restored = crate::unserved::load(data).is_some_and(|recovered| recovered.has_no_own_writes());
+        if !was_unused && !is_empty && !is_restored {
             retired::write_missing(&dir, MissingWrites { writes: 0 })?;
         }
         retired::write_record(&dir, record)?;

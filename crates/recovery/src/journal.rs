@@ -16,6 +16,7 @@ use quorate_base::raft::LogPosition;
 use quorate_base::text::json_file;
 use quorate_base::{durable, faults, host, shell};
 use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::incarnation::{Incarnation, ended_last};
 use quorate_plan::restore::JournalPhase;
 use quorate_snapshot::inspect::summary::DatabaseSummary;
 use serde::{Deserialize, Serialize};
@@ -125,6 +126,22 @@ impl RecoveryJournal {
             // The default position means that the new data contains nothing from that WAL, so it must not be advanced.
             if life.ended_at != Some(LogPosition::default()) && life.restored.is_none() {
                 life.ended_at = life.ended_at.max(last);
+            }
+        }
+    }
+
+    /// Records that the incarnations which the previous recovery has ended only end now, together with the result of
+    /// that recovery, because it has never been served.
+    pub(crate) fn end_lives_again(&mut self) {
+        let Some(before) = &self.before else { return };
+        let ended: Vec<&String> = ended_last(&before.lives).map(|life| &life.cluster_id).collect();
+        let mut now = Incarnation::default();
+        now.end_now();
+
+        for life in &mut self.after.lives {
+            if life.cluster_id == before.cluster_id || ended.contains(&&life.cluster_id) {
+                life.ended = now.ended;
+                life.ended_since_boot.clone_from(&now.ended_since_boot);
             }
         }
     }

@@ -28,7 +28,9 @@
 //! | [`adopt`] | Takes over the member of a plain etcd, and gives it back |
 //! | [`ca_recovery`] | Recovers missing CAs from a seal |
 //! | [`survey`] | Asks the other servers about the cluster |
+//! | [`late_writes`] | Asks the bucket whether the cluster is serving without this server |
 //! | [`rejoin`] | Retires data that no longer belongs to the cluster |
+//! | [`unserved`] | Keeps the record of recovered data until its first start |
 //! | [`first_start`] | Recognises an unused cluster, and sets a separate cluster aside |
 //! | [`known_backups`] | Finds the newest backup, for a server without data |
 //! | [`shared_database`] | Inspects or replaces the contents of a shared database |
@@ -60,6 +62,7 @@ pub mod identity;
 pub mod isolated_etcd;
 pub mod journal;
 pub mod known_backups;
+pub mod late_writes;
 pub mod listed_servers;
 pub mod offline;
 pub mod offline_snapshot;
@@ -82,5 +85,6 @@ pub mod survivors;
 pub mod swap;
 pub(crate) mod undo;
 mod undone;
+pub mod unserved;
 pub mod vote;
 pub mod workspace;

@@ -25,6 +25,7 @@ use quorate_pki::seal::SealedCaBundle;
 use quorate_plan::cluster_record::MemberIdentity;
 use quorate_plan::history::record::RecordReason;
 use quorate_plan::history::served::{DataOrigin, SkippedRevisions};
+use quorate_plan::recovered::{RecoveredData, ends_previous_again};
 use quorate_plan::restore as plan;
 use quorate_plan::restore::JournalPhase;
 use quorate_plan::restore::intent::RestoreObstacle;
@@ -46,7 +47,7 @@ use crate::offline_snapshot::DataChange;
 use crate::options::RecoveryOptions;
 use crate::report::RecoveryReport;
 use crate::source::SnapshotInput;
-use crate::{gate, isolated_etcd, offline_snapshot, retired, revision, swap, workspace};
+use crate::{gate, isolated_etcd, offline_snapshot, retired, revision, swap, unserved, workspace};
 
 /// The disk space that etcd needs at startup in addition to its database, for the next WAL segment and the first
 /// writes.
@@ -88,6 +89,8 @@ pub struct RecoveryOperation<'a> {
     pub installed: Option<InstalledEtcd>,
     /// Tells the other servers about the operation. `prepare` sends it once the checks have passed.
     pub announcement: Option<ResetAnnouncement>,
+    /// True if the first start on the new data must not create a second cluster (see `quorate_plan::recovered`).
+    pub guards_first_start: bool,
 }
 
 /// The state after the prepare step. The new data is next to the data in use, and the journal records it.
@@ -193,9 +196,38 @@ impl RecoveryOperation<'_> {
         self.replaced = self.data.open_member()?.map(|member| member.id()).transpose()?;
         prepared.journal.operation.clone_from(&self.restore_all_id);
 
+        let unserved = if self.restore_all_id.is_none() { unserved::load(self.data) } else { None };
+        let is_reset = prepared.journal.kind == OperationKind::Reset;
+        if unserved.is_some() && ends_previous_again(is_reset, self.options.intent.is_forced()) {
+            prepared.journal.end_lives_again();
+        }
+        prepared.journal.after.recovered = self.recovered_data(&prepared, unserved);
+
         self.note_origin(&prepared)?;
         prepared.journal.write(self.data)?;
         Ok(prepared)
+    }
+
+    /// Describes the new data, if this server is its only member and its first start is guarded. The commit adds the
+    /// end of the log. `replaced` describes the data in use, if that has never been served.
+    fn recovered_data(&self, prepared: &PreparedData, replaced: Option<RecoveredData>) -> Option<RecoveredData> {
+        let PreparedData { journal, report, .. } = prepared;
+        if !self.guards_first_start || journal.after.member_count() != 1 {
+            return None;
+        }
+
+        // An undo is no choice between the two sides, unless it returns to the cluster that has blocked this server.
+        let mut blocked_by = replaced.and_then(|replaced| replaced.blocked_by);
+        blocked_by
+            .take_if(|previous| self.options.intent.is_forced() || previous.cluster_id == journal.after.cluster_id);
+
+        Some(RecoveredData {
+            revision: report.revision.map_or(0, |(before_bump, _)| before_bump),
+            time: clock::unix_seconds(clock::now()),
+            is_undo: journal.kind == OperationKind::Undo,
+            blocked_by,
+            ..RecoveredData::default()
+        })
     }
 
     /// Selects the etcd for restoring `snapshot`. A server keeps its cluster's version, and a bare machine takes the

@@ -3,6 +3,7 @@
 //! A starting server does this if its data is outdated, and an operator does it with `--rejoin` to resolve a conflict.
 //! The data is only moved aside, and is never deleted here.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use quorate_base::datadir::DataDir;
@@ -18,7 +19,8 @@ use quorate_etcd::data_state::{LogEnd, log_end, writes_after};
 use quorate_plan::agreement::DataDifference;
 use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
 use quorate_plan::command::CliInvocation;
-use quorate_plan::rejoin::{DivergedCluster, SurveyRequest};
+use quorate_plan::recovered::RecoveredData;
+use quorate_plan::rejoin::{DivergedCluster, SurveyRequest, previous_to_join, servers_to_join};
 use quorate_plan::restore::{RetiredReason, lacking};
 
 use crate::first_start;
@@ -55,7 +57,8 @@ fn nodes_with_serve_verb(nodes: &[String]) -> String {
 }
 
 diagnostic! { ClusterConflict {
-    Self::Separate { other, invocation, .. } | Self::BothServe { other, invocation } => ClusterConflict(other.advice(invocation)),
+    Self::Separate { other, invocation, .. } => ClusterConflict(other.advice_after_refusal(invocation)),
+    Self::BothServe { other, invocation } => ClusterConflict(other.advice(invocation)),
 }}
 
 /// The error for `--rejoin` if there is no other cluster for this server to join.
@@ -64,19 +67,16 @@ diagnostic! { ClusterConflict {
     "there is no cluster to rejoin, because no reachable server is serving a different version of this cluster. \
      Nothing was changed"
 )]
-struct NothingToJoin(CliInvocation);
+struct NothingToJoin;
 
-diagnostic! { NothingToJoin {
-    Self(invocation) => ServerUnreachable({
-        let start = AdvisedAction::service(ServiceVerb::Start);
-        let retry = invocation.server_action(&["--rejoin"]).when(ActionCondition::KeepOtherSide);
-        let text = format!(
-            "if `quorate status` no longer reports a conflict, start this server if it is stopped: {start}. Otherwise \
-             start the server whose data you want to keep, check that it is reachable, and retry: {retry}"
-        );
-        Advice::new(text, [start, retry])
-    }),
-}}
+diagnostic!(NothingToJoin => ServerUnreachable({
+    let start = AdvisedAction::service(ServiceVerb::Start);
+    let text = format!(
+        "if `quorate status` no longer reports a conflict, start this server if it is stopped: {start}. Otherwise, \
+         first start the server whose data you want to keep, and check that it is reachable"
+    );
+    Advice::new(text, [start])
+}));
 
 /// Returns the cluster record or, if it was lost, a minimal record built from the IDs in the WAL. Returns `None` if
 /// this server was never in a cluster.
@@ -103,45 +103,61 @@ pub async fn record_or_wal_identity(
 /// The caller must hold the lock on the data directory, and etcd must not be running.
 ///
 /// # Errors
-/// Fails without changing anything unless exactly one other incarnation of the cluster is serving.
+/// Fails without changing anything unless exactly one other incarnation of the cluster is serving, or one of the two
+/// sides is waiting for this choice.
 pub(crate) async fn retire_for_others(
     config: &Config,
     data: &DataDir,
     options: &RecoveryOptions,
 ) -> Result<RecoveryReport, AppError> {
-    let nothing = || NothingToJoin(config.invocation.clone());
     let record = record_file::load(data)?;
-    let record = record_or_wal_identity(data, record.as_ref()).await?.ok_or_else(nothing)?;
+    let record = record_or_wal_identity(data, record.as_ref()).await?.ok_or(NothingToJoin)?;
     let own = survey::own_member_lenient(data, &record, true).await?;
 
     let mut servers = survey::other_servers(config, Some(&record));
     servers.extend(survey::former_servers(&record));
+    servers.extend(record.rivals.iter().filter_map(|url| url.parse().ok()));
     let mut survey = ClusterSurvey::new(config);
     survey.query(data, &servers, &[], &SurveyRequest::of(&record.member_id, &own), |_| false).await;
-    let mut answers = survey.answers();
-    answers.retain(|answer| answer.has_quorum && answer.cluster_id != own.cluster_id);
-    let Some(there) = answers.first() else { return leave_separate_cluster(config, data, &record, options).await };
+    let answers = survey.answers();
+    let targets = servers_to_join(&own, &answers);
 
-    let other = DivergedCluster::of(&own, &answers);
-    if answers.iter().any(|answer| answer.cluster_id != there.cluster_id) {
-        let own = own.cluster_id;
-        let invocation = config.invocation.clone();
-        return Err(ClusterConflict::Separate { own, other, invocation }.into());
+    let (cluster_id, mut nodes) = match (targets.first(), previous_to_join(&own, &answers).cloned()) {
+        (Some(first), _) => (first.cluster_id.clone(), targets.iter().map(|answer| answer.node.clone()).collect()),
+        // The previous cluster has writes that this server lacks, whether or not it is serving right now.
+        (None, Some(previous)) => (previous.cluster_id, previous.nodes),
+        (None, None) => return leave_separate_cluster(config, data, &record, options, &survey).await,
+    };
+    nodes.sort();
+    nodes.dedup();
+    if targets.iter().any(|answer| answer.has_quorum && answer.cluster_id != cluster_id) {
+        return Err(SeveralClusters(nodes).into());
     }
 
-    let missing = match there.known_until(&own) {
+    let known = match targets.first() {
+        _ if own.unserved.as_ref().is_some_and(RecoveredData::has_no_own_writes) => None,
+        Some(there) => there.known_until(&own),
+        None => Some(LogPosition::default()),
+    };
+    let missing = match known {
         Some(known) => count_writes_after(data, known).await?,
         None => None,
     };
-    let mut report = RecoveryReport { is_rejoin: true, serving: other.nodes, ..RecoveryReport::default() };
+    let mut report = RecoveryReport { is_rejoin: true, serving: nodes, ..RecoveryReport::default() };
     if let Some(writes) = missing {
         report.notes.push(format!("this server's data has {} that the cluster does not have", lacking(writes)));
     }
 
     if !options.dry_run {
-        let control_urls: Vec<String> =
-            survey.urls_in_cluster(&there.cluster_id).iter().map(ToString::to_string).collect();
-        let joining = JoinTarget { cluster_id: &there.cluster_id, control_urls: &control_urls };
+        let clusters: BTreeSet<&String> = targets.iter().map(|answer| &answer.cluster_id).collect();
+        let urls = if clusters.is_empty() {
+            servers
+        } else {
+            clusters.into_iter().flat_map(|id| survey.urls_in_cluster(id)).collect()
+        };
+        let control_urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
+
+        let joining = JoinTarget { cluster_id: &cluster_id, control_urls: &control_urls };
         let missing = missing.map(|writes| MissingWrites { writes });
         report.old = retire_data(data, &record, joining, RetiredReason::Rejoin, missing)?;
     }
@@ -155,14 +171,17 @@ async fn leave_separate_cluster(
     data: &DataDir,
     record: &ClusterRecord,
     options: &RecoveryOptions,
+    survey: &ClusterSurvey,
 ) -> Result<RecoveryReport, AppError> {
-    let nothing = || NothingToJoin(config.invocation.clone()).into();
+    let nothing = || NothingToJoin.into();
     if record.member_count() > 1 || !data.cluster().exists() {
         return Err(nothing());
     }
 
     let listed = ListedServers::ask(config, "").await;
-    let is_unrelated = |server: &&AcceptingServer| record.lives.iter().all(|life| life.cluster_id != server.cluster_id);
+    let is_unrelated = |server: &&AcceptingServer| {
+        survey.is_untrusted(&server.url) || record.lives.iter().all(|life| life.cluster_id != server.cluster_id)
+    };
     let mut others: Vec<&AcceptingServer> = listed.in_other_cluster(&record.cluster_id).filter(is_unrelated).collect();
     let has_other_token = config.token.as_ref().is_some_and(|given| quorate_pki::token::check(data, given).is_err());
     if others.is_empty() && has_other_token && config.is_founder() {
@@ -209,11 +228,12 @@ diagnostic!(NoClusterYet => ClusterConflict({
 }));
 
 #[derive(Debug, thiserror::Error)]
-#[error("{} accept the token, but have different clusters; nothing was changed", .0.join(" and "))]
+#[error("{} are in different clusters, so this server cannot tell which to join; nothing was changed", .0.join(" and "))]
 struct SeveralClusters(Vec<String>);
 
 diagnostic!(SeveralClusters => ClusterConflict(
-    "stop the servers of every cluster except the one to keep, and run this command again"
+    "choose the cluster to keep, and first stop quorate on every server of the other clusters. Once only one \
+     cluster is serving, the stopped servers can rejoin it"
 ));
 
 /// Returns the number of client writes in the local log after the entry `known`, or `None` if there are no such writes.

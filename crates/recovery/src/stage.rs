@@ -31,7 +31,7 @@ use crate::report::RecoveryReport;
 use crate::revision::database_revision;
 use crate::source::SourceSnapshot;
 use crate::workspace::{RecoveryDirs, StageDir};
-use crate::{build, isolated_etcd, offline_snapshot, replay, space, survivors};
+use crate::{build, isolated_etcd, offline_snapshot, replay, space, survey, survivors};
 
 /// The subdirectory of the stage in which etcd applies the WAL.
 const REPLAY_DIR: &str = "replay";
@@ -247,11 +247,15 @@ impl RecoveryOperation<'_> {
 
         let own = spec.membership.named(&spec.name);
         let servers: Vec<ServerRecord> = spec.membership.members.iter().map(server).collect();
-        let mut former_servers = before.map(ClusterRecord::servers_left_behind).unwrap_or_default();
+        let left_behind = before.map(|before| survey::servers_left_behind(self.config, self.data, before));
+        let mut former_servers = left_behind.unwrap_or_default();
         former_servers.retain(|url| !servers.iter().any(|server| server.control_url.as_ref() == Some(url)));
 
         ClusterRecord {
             most_members: None,
+            rivals: Vec::new(),
+            founders: None,
+            recovered: None,
             cluster_id: format!("{:x}", spec.membership.cluster_id),
             epoch: before
                 .map(|cluster| cluster.epoch)

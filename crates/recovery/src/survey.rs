@@ -8,10 +8,11 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use quorate_api::client::{ControlCredentials, RemoteConnection, RemoteError};
 use quorate_api::endpoints;
-use quorate_base::datadir::DataDir;
+use quorate_base::datadir::{DataDir, Datastore};
 use quorate_base::error::{AppError, Diagnostic as _, ErrorReport};
 use quorate_base::job::blocking;
 use quorate_base::{clock, log_failure};
@@ -29,17 +30,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// another incarnation of the cluster.
 const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the servers that could accept a join: those in the `server` option, followed by those in the cluster record.
+/// Returns the servers that could accept a join: those in the `server` option and in the cluster record.
 /// The list may include URLs that lead back to this server, which only shows when they are queried.
 pub fn candidate_servers(config: &Config, record: Option<&ClusterRecord>) -> Vec<ServerUrl> {
     let remembered = record.into_iter().flat_map(ClusterRecord::other_control_urls).filter_map(|url| url.parse().ok());
-    let mut urls: Vec<ServerUrl> = Vec::new();
-    for url in config.servers.iter().cloned().chain(remembered) {
-        if !urls.contains(&url) {
-            urls.push(url);
-        }
-    }
-    urls
+    in_order_of_preference(record, config.servers.clone(), remembered.collect())
 }
 
 /// Returns the URLs of the other servers, from the `server` option and the cluster record, without duplicates.
@@ -47,7 +42,15 @@ pub fn other_servers(config: &Config, record: Option<&ClusterRecord>) -> Vec<Ser
     let remembered = record.into_iter().flat_map(ClusterRecord::other_control_urls).filter_map(|url| url.parse().ok());
     let remembered: Vec<ServerUrl> = remembered.filter(|url| !config.may_have_published(url)).collect();
     let configured: Vec<ServerUrl> = config.servers.iter().filter(|url| !config.is_own(url)).cloned().collect();
+    in_order_of_preference(record, configured, remembered)
+}
 
+/// Merges the `configured` and the `remembered` servers.
+fn in_order_of_preference(
+    record: Option<&ClusterRecord>,
+    configured: Vec<ServerUrl>,
+    remembered: Vec<ServerUrl>,
+) -> Vec<ServerUrl> {
     // The recorded servers serve the cluster that a rejoining server is about to join, whereas the configured servers
     // may serve another incarnation.
     let is_rejoining = record.is_some_and(ClusterRecord::is_rejoining);
@@ -68,6 +71,19 @@ pub fn former_servers(record: &ClusterRecord) -> Vec<ServerUrl> {
     record.former_servers.iter().filter_map(|url| url.parse().ok()).collect()
 }
 
+/// Returns the servers that a reset, restore or undo leaves behind, for [`ClusterRecord::former_servers`].
+pub(crate) fn servers_left_behind(config: &Config, data: &DataDir, before: &ClusterRecord) -> Vec<String> {
+    // A member that has only just joined may not have published its control URL yet.
+    let mut record = before.clone();
+    if data.datastore().is_none_or(Datastore::is_etcd) {
+        for server in record.servers.iter_mut().filter(|server| server.control_url.is_none() && !server.is_unmanaged) {
+            let guess = server.peer_urls.first().and_then(|peer_url| config.control_url().with_host_of(peer_url));
+            server.control_url = guess.filter(|url| !config.may_have_published(url)).map(|url| url.to_string());
+        }
+    }
+    record.servers_left_behind()
+}
+
 /// Describes the member whose data is on this server, from the cluster record and the end of the WAL. If `has_log` is
 /// false, the WAL is not read.
 ///
@@ -77,12 +93,15 @@ pub async fn own_member(data: &DataDir, record: &ClusterRecord, has_log: bool) -
     let data = data.clone();
     let end = if has_log { blocking(move || crate::vote::recorded_log_end(&data)).await?? } else { None };
     let (last, written) = end.as_ref().map_or((None, None), |end| (Some(end.last.index), end.written));
+    let last_entry = end.as_ref().map(|end| end.last);
     Ok(LocalMemberState {
         epoch: record.epoch,
         cluster_id: record.current_cluster_id().to_owned(),
         lives: record.lives.clone(),
         committed: end.as_ref().and_then(|end| end.committed),
-        last_entry: end.map(|end| end.last),
+        last_entry,
+        members: record.member_count(),
+        unserved: record.recovered.clone().filter(|recovered| recovered.is_unserved(last_entry)),
         announced: record.announced.clone(),
         quorum: record.quorum.clone().map(|quorum| quorum.updated_from_wal(last, written)),
     })
@@ -109,18 +128,33 @@ pub struct ClusterSurvey {
     heard: BTreeMap<ServerUrl, Option<SurveyAnswer>>,
     /// The servers whose host has not responded. A name may still lead to the address of a replaced pod.
     unreachable: BTreeSet<ServerUrl>,
+    /// The servers whose certificate is not from this server's CA.
+    untrusted: BTreeSet<ServerUrl>,
     /// The error from a server of this cluster that has newer CAs, and therefore rejects this server.
     pub newer_cas: Option<RemoteError>,
     /// True if a server did not answer in time. It may be busy or gone.
     pub is_incomplete: bool,
     /// The time that is added to [`RESPONSE_TIMEOUT`], because the cluster has a long election timeout.
     extension: Duration,
+    /// True if failures are not logged, because a recent survey has logged them.
+    is_repeated: bool,
 }
 
 impl ClusterSurvey {
     #[must_use]
     pub fn new(config: &Config) -> Self {
         Self { extension: config.peer_timeout(Duration::ZERO), ..Self::default() }
+    }
+
+    /// Creates a survey that follows another survey within seconds.
+    #[must_use]
+    pub fn repeated(config: &Config) -> Self {
+        Self { is_repeated: true, ..Self::new(config) }
+    }
+
+    /// Checks whether the server at `url` has presented a certificate from another CA.
+    pub(crate) fn is_untrusted(&self, url: &ServerUrl) -> bool {
+        self.untrusted.contains(url)
     }
 
     /// Returns the successful answers.
@@ -145,7 +179,8 @@ impl ClusterSurvey {
         concerned.map(|(url, _)| url.clone()).collect()
     }
 
-    pub(crate) fn answer_at(&self, url: &ServerUrl) -> Option<&SurveyAnswer> {
+    /// Returns the answer of the server at `url`, if it has answered.
+    pub fn answer_at(&self, url: &ServerUrl) -> Option<&SurveyAnswer> {
         self.heard.get(url)?.as_ref()
     }
 
@@ -244,14 +279,50 @@ impl ClusterSurvey {
                 }
                 Some(Err(error)) => {
                     // Warn the operator, because the server may now have the CA of a different cluster.
-                    if !matches!(error, RemoteError::NotQuorate { .. } | RemoteError::NotReady { .. }) {
+                    let is_expected = matches!(error, RemoteError::NotQuorate { .. } | RemoteError::NotReady { .. });
+                    if !is_expected && !self.is_repeated {
                         log_failure!(warn, ErrorReport::of(&error), "cannot query another server about the cluster");
+                    }
+                    if matches!(error, RemoteError::NotTrusted { .. }) {
+                        self.untrusted.insert(url.clone());
                     }
                     self.heard.insert(url, None);
                     if matches!(error, RemoteError::CasReplaced { .. }) {
                         self.newer_cas = Some(error);
                     }
                 }
+            }
+        }
+    }
+
+    /// Asks the servers in `server` that have other CAs again, with the configured token. Each new machine creates its
+    /// own CAs if it restores a snapshot of plain etcd.
+    ///
+    /// A server that rejects the request is added to `rejecting` and not asked again, because it blocks this address
+    /// after ten wrong tokens.
+    pub async fn query_with_token(
+        &mut self,
+        config: &Config,
+        request: &SurveyRequest,
+        rejecting: &mut BTreeSet<ServerUrl>,
+    ) {
+        let password = config.token.as_ref().and_then(|token| quorate_pki::token::password_in(token).ok());
+        let Some(credentials) = &password.map(ControlCredentials::Token) else { return };
+
+        let is_wanted = |url: &&ServerUrl| {
+            self.untrusted.contains(url) && self.answer_at(url).is_none() && !rejecting.contains(url)
+        };
+        let asked = config
+            .servers
+            .iter()
+            .filter(is_wanted)
+            .map(|url| async move { (url, query_server(url, credentials, request).await) });
+
+        for (url, answer) in join_all(asked).await {
+            match answer {
+                Ok(answer) => _ = self.heard.insert(url.clone(), Some(SurveyAnswer { has_other_cas: true, ..answer })),
+                Err(error) if error.is_temporary() => {}
+                Err(_) => _ = rejecting.insert(url.clone()),
             }
         }
     }

@@ -100,8 +100,12 @@ async fn ask(
     }
 
     let cluster_id = backup.position.cluster_id.unwrap_or(&record.cluster_id);
-    let request =
-        SurveyRequest { member_id: record.member_id.clone(), cluster_id: cluster_id.to_owned(), with_last_entry: true };
+    let request = SurveyRequest {
+        member_id: record.member_id.clone(),
+        cluster_id: cluster_id.to_owned(),
+        with_last_entry: true,
+        control_url: None,
+    };
 
     // This server's CAs may be newer than the backup's CAs, be damaged, or belong to another cluster.
     let own_cas = CaBundle::load(data).ok().filter(|own| backup.cas.is_none_or(|cas| cas.server != own.server));

@@ -12,6 +12,7 @@ use quorate_base::durable::{DirError, PRIVATE_FILE_MODE, PathContext as _, Write
 use quorate_base::error::{AppError, ErrorReport, diagnostic};
 use quorate_base::{clock, durable, faults, log_failure, shell};
 use quorate_etcd::cluster::record_file::RecordWriteError;
+use quorate_etcd::data_state::log_end;
 use quorate_plan::restore::{
     InterruptedSwap, InterruptionAction, JournalPhase, RetiredReason, SwapRecovery, on_interruption, recover,
 };
@@ -222,6 +223,9 @@ pub(crate) fn commit(data: &DataDir, journal: &mut RecoveryJournal) -> Result<()
         let old = if journal.kind == OperationKind::Undo { None } else { workspace::old(data, journal)? };
         let last = old.and_then(|old| undone::end_position(data, &old).unwrap_or_default());
         journal.end_life(last);
+        if let Some(recovered) = &mut journal.after.recovered {
+            recovered.log_end = log_end(data)?.map(|end| end.last);
+        }
         journal.phase = JournalPhase::Committed;
         journal.write(data)?;
     }

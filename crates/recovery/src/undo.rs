@@ -26,7 +26,7 @@ use crate::error::ResetError;
 use crate::journal::{OperationKind, RecoveryJournal, RecoveryPaths};
 use crate::operation::{PreparedData, RecoveryOperation};
 use crate::report::RecoveryReport;
-use crate::{retired, workspace};
+use crate::{retired, survey, workspace};
 
 impl RecoveryOperation<'_> {
     /// Finds and verifies the retired data to return to, and creates the directory for the journal.
@@ -95,7 +95,8 @@ impl RecoveryOperation<'_> {
         let labelled = labelled.unwrap_or_default();
         // The returning data starts an incarnation that is later than the incarnation being undone.
         let lives = incarnations_after_undo(&labelled, before.as_ref());
-        let former_servers = before.as_ref().map(ClusterRecord::servers_left_behind).unwrap_or_default();
+        let left_behind = before.as_ref().map(|before| survey::servers_left_behind(self.config, data, before));
+        let former_servers = left_behind.unwrap_or_default();
         let after = ClusterRecord { epoch, lives, former_servers, ..labelled };
 
         let mut journal = RecoveryJournal::begin(OperationKind::Undo, clock::rfc3339(clock::now()), paths, after);

@@ -63,6 +63,14 @@ fn absent_servers(context: &ServerContext) -> Option<AbsentServers> {
         ConfiguredServer { url: url.to_string(), is_address: url.address().is_some(), matches }
     };
     let servers: Vec<_> = config.servers.iter().map(describe).collect();
+
+    let voters = members.iter().filter(|member| !member.is_learner).count();
+    let mut founders = context.founders.lock();
+    founders.take_if(|founders| voters >= *founders);
+    if let Some(founders) = *founders {
+        return AbsentServers::of_new_cluster(founders, voters, &servers);
+    }
+
     let mut most = context.most_members.lock();
     *most = members.len().max(*most);
     AbsentServers::find(context.epoch, members.len(), &servers).filter(|absent| *most < absent.configured)
@@ -137,6 +145,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
     let separate_cluster = state.context.separate_cluster.lock().clone();
     let copied = state.context.copied.lock().clone();
     let root_setup_failure = state.context.root_setup.borrow().failure();
+    let late_write = state.cluster.late_write.lock().clone();
     let other_life = state.incarnation.borrow().competing_cluster().cloned();
 
     ServerFacts {
@@ -199,6 +208,7 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         awaited_address: state.context.config.awaited_address(),
         root_setup_failure,
         other_life,
+        late_write: late_write.map(|write| write.finding(clock::unix_millis(clock::now()))),
         others_serve: state.view.latest().is_some_and(|view| cluster_health::others_serve(&view.servers)),
         servers: Vec::new(),
         absent_servers: None,

@@ -85,6 +85,8 @@ pub struct ServerContext {
     pub config_warnings: Mutex<Vec<quorate_config::ConfigProblem>>,
     /// The most members that the cluster has had since its last recovery. Later removals are deliberate.
     pub most_members: Mutex<usize>,
+    /// The number of founders, until the cluster has had that many voters.
+    pub founders: Mutex<Option<usize>>,
     /// Becomes true as soon as the server begins to stop.
     pub stopping: watch::Receiver<bool>,
 }

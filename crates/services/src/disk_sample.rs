@@ -64,8 +64,8 @@ pub struct DiskSample {
     pub last_good: Option<Manifest>,
     /// The first missing file among the certificates and keys that etcd needs for new connections.
     pub lost_certificate: Option<PathBuf>,
-    /// The warning that the configured token is outdated or wrong.
-    pub token_warning: Option<SecurityWarning>,
+    /// The settings with which this server could not rejoin if it lost its data.
+    pub rejoin_warnings: Vec<SecurityWarning>,
     pub ca_warnings: Vec<SecurityWarning>,
     pub exported_certs: Vec<quorate_pki::exported::ExportedCert>,
 }
@@ -210,6 +210,7 @@ fn lost_certificate(data: &DataDir) -> Option<PathBuf> {
 }
 
 fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config) -> DiskSample {
+    let config = &context.config;
     let data = &context.data;
     DiskSample {
         free: host::free_bytes(&data.storage()),
@@ -220,7 +221,10 @@ fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config)
             .filter(|id| !id.is_empty()),
         old_data: retired::list(data),
         lost_certificate: lost_certificate(data),
-        token_warning: token::setting::check(&context.config, data),
+        rejoin_warnings: [token::setting::check(config, data), crate::first_server::check(config, data, s3.is_on)]
+            .into_iter()
+            .flatten()
+            .collect(),
         ca_warnings: crate::ca_warnings::check(data, &context.config.invocation),
         exported_certs: quorate_pki::exported::list(data),
         drills: DrillRecord::read(data),

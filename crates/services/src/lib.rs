@@ -41,6 +41,7 @@ pub mod etcd_metrics;
 pub mod exit_notes;
 pub mod exported_certs;
 pub mod external;
+pub mod first_server;
 pub mod heartbeat;
 pub mod history;
 pub mod incidents;

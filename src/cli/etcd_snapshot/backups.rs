@@ -141,6 +141,8 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     }
 
     let config = load_config(&given, if args.verb.is_some() { CommandAccess::Write } else { CommandAccess::Read })?;
+    crate::cli::split_warning::print(&crate::cli::request::local_target(&config));
+
     let dir = absolute_dir(args.dir.as_deref())?;
     let context = SnapshotContext::load(&config, &given, dir)?;
     if config.snapshot.s3.is_configured() && !config.snapshot.s3.is_on && !args.which.local {

@@ -44,7 +44,7 @@ use crate::cli::command_config::{CommandAccess, load_config, or_config_error};
 use crate::cli::external_access::{EtcdTarget, with_ignored_endpoints};
 use crate::cli::key_options::KeyOptions;
 use crate::cli::options::{ClientOptions, S3Options};
-use crate::cli::{interrupt, output, request};
+use crate::cli::{interrupt, output, request, split_warning};
 
 /// `quorate etcd-snapshot`.
 #[derive(Debug, clap::Args)]
@@ -168,6 +168,9 @@ pub(super) fn run(given: &RawOptions, args: &EtcdSnapshotArgs) -> Result<AppExit
     }
 
     let target = request::target(&config)?;
+    if matches!(args.verb, SnapshotVerb::Save(_) | SnapshotVerb::CopyBack(_)) {
+        split_warning::print(&target);
+    }
     if target.is_remote()
         && let Some(done) = run_on_server(&target, &given, args)
     {

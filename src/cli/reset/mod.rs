@@ -88,7 +88,7 @@ pub(super) fn hand_to_server(config: &Config, mut request: RecoverRequest) -> Re
     // After an undo or a rejoin, the server may have to wait for the other servers.
     let serves_alone = matches!(request.action, RequestedRecovery::Reset | RequestedRecovery::Restore(_));
     if !request.dry_run && serves_alone {
-        report.notes.extend(recovery_host::wait_until_serving(&config.data(), report.size)?);
+        report.notes.extend(recovery_host::wait_until_serving(config, report.size)?);
     }
 
     if request.action == RequestedRecovery::NewCluster {

@@ -16,6 +16,10 @@ use quorate_snapshot::kubernetes;
 use crate::cli::output::{self, plural};
 use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanText, PlannedLoss, UNDO_ADVICE};
 
+/// Follows the advice to start the other servers after a reset or restore.
+pub(in crate::cli) const START_ORDER_WARNING: &str = "Start them only after this server, or they continue with the old \
+    data, and you must choose which side to keep.";
+
 pub(super) fn print_report(
     report: &RecoveryReport,
     options: &RecoveryOptions,
@@ -286,12 +290,8 @@ fn other_servers_note(report: &RecoveryReport, act: OperationKind) -> String {
             report.members_before,
             report.invocation.server("--cluster-reset")
         ),
-        // The warning about silent servers already covers a second cluster.
-        _ if !report.silent.is_empty() => "Then start the other servers, which join it by themselves.".into(),
         OperationKind::Reset | OperationKind::Restore | OperationKind::Migration => {
-            "Then start the other servers, which join it by themselves. If they kept a quorum of their own, they keep \
-             their data instead, and you must choose which side to keep."
-                .into()
+            format!("Then start the other servers, which join it by themselves. {START_ORDER_WARNING}")
         }
     }
 }

@@ -27,9 +27,9 @@ use source::SourceReading;
 pub(super) use source::check_scheme;
 
 use crate::cli::command_config::check_service_settings;
-use crate::cli::interrupt;
 use crate::cli::recovery_host::{self, RecoveryHost};
-use crate::cli::request::{block_on, query_server};
+use crate::cli::request::{block_on, local_target, query_server};
+use crate::cli::{interrupt, split_warning};
 
 pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode, AppError> {
     let given = args.keys.merged_over(&args.options.merged_over(global));
@@ -49,6 +49,7 @@ pub(super) fn run(global: &RawOptions, args: &RestoreArgs) -> Result<AppExitCode
     }
 
     check_service_settings(&given, &context.config)?;
+    split_warning::print(&local_target(&context.config));
     context.improve_advice();
     if args.copy {
         new_machine::check_rehearsal(&context)?;

@@ -88,8 +88,8 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     let mut report =
         configuration.as_ref().map_or_else(restore, |configuration| configuration.write_around(restore))?;
     drop(log);
-    if let RecoveryHost::Server(data) = &context.host {
-        report.notes.extend(recovery_host::wait_until_serving(data, report.size)?);
+    if context.host.is_server() {
+        report.notes.extend(recovery_host::wait_until_serving(&context.config, report.size)?);
     } else {
         recovery_host::record_given_token(&context.config);
     }
@@ -245,7 +245,8 @@ fn closing_paragraphs(context: &RestoreContext<'_>, plan: &RestoreSummary, repor
             .push("Clients without a certificate cannot connect until you add the lines from the plan.".to_owned());
     }
     if context.found.situation.has_peers && report.serving.is_empty() {
-        paragraphs.push("The other servers join it by themselves once quorate is running there.".to_owned());
+        let order = if plan.needs_start { format!(" {}", reset::report::START_ORDER_WARNING) } else { String::new() };
+        paragraphs.push(format!("The other servers join it by themselves once quorate is running there.{order}"));
     }
 
     if report.old.is_some() && matches!(plan.method, RestoreMethod::Reset | RestoreMethod::Offline) {

@@ -57,7 +57,8 @@ fn without_servers(facts: &mut ServerFacts, text: &str) {
 
 fn recovered(facts: &mut ServerFacts, text: &str, configured: usize) {
     facts.servers = servers(text);
-    facts.absent_servers = Some(AbsentServers { members: text.len(), configured, unmatched_urls: Vec::new() });
+    facts.absent_servers =
+        Some(AbsentServers { members: text.len(), configured, unmatched_urls: Vec::new(), is_new: false });
 }
 
 #[test]

@@ -155,7 +155,7 @@ fn a_joiner_that_one_voter_does_not_reach_is_refused() {
     let before = cluster[0].listed_members();
     for (from, to) in [(1, 2), (2, 1)] {
         cluster.network().cut(from, to);
-        cluster[2].run_server().fails(ErrorCode::PeerUnreachable, &[]);
+        cluster[2].fail_to_join(ErrorCode::PeerUnreachable, &[]);
         assert_eq!(cluster[0].listed_members(), before, "from {from} to {to}");
         assert!(!cluster[2].etcd_dir().join("member").exists());
         assert!(cluster[0].is_serving() && cluster[1].is_serving());
@@ -166,7 +166,7 @@ fn a_joiner_that_one_voter_does_not_reach_is_refused() {
     if cluster.network().close_port(2, 1, port) {
         let url = format!("https://{}:{port}", cluster.network().address(1));
         let said = ["node3 cannot reach member node2", &format!("allow node3 to reach {url}")];
-        cluster[2].run_server().fails(ErrorCode::PeerUnreachable, &said);
+        cluster[2].fail_to_join(ErrorCode::PeerUnreachable, &said);
         cluster.network().heal();
     }
     cluster[2].start_ready();
@@ -181,7 +181,7 @@ fn a_voter_whose_source_address_is_not_in_its_certificate_is_named() {
     let mut cluster = cluster.with_joiners();
     let source = cluster.network().send_from_other_address(0, 1);
     cluster[0].start_ready();
-    cluster[1].run_server().fails(ErrorCode::PeerUnreachable, &[&source, "tls-san"]);
+    cluster[1].fail_to_join(ErrorCode::PeerUnreachable, &[&source, "tls-san"]);
     cluster[0].stop();
     cluster[0].args.push(format!("--tls-san={source}"));
     cluster.start_in_order();

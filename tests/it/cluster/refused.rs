@@ -148,7 +148,7 @@ fn a_joiner_whose_peer_url_is_not_reached_changes_nothing() {
     let args = cluster[1].args.clone();
     let bind = cluster[1].host.address.to_string();
     cluster[1].args.extend(["--node-ip=10.88.0.9".to_owned(), format!("--bind-address={bind}")]);
-    cluster[1].run_server().fails(ErrorCode::PeerUnreachable, &["10.88.0.9", "node1"]);
+    cluster[1].fail_to_join(ErrorCode::PeerUnreachable, &["10.88.0.9", "node1"]);
     assert_eq!(cluster[0].listed_members(), before);
     cluster[0].etcdctl(&["put", "a", "1"]);
     cluster[1].args = args;
@@ -188,16 +188,20 @@ fn a_clock_that_is_behind_is_named_with_both_times() {
     cluster[1].env.push(("QUORATE_TEST_CLOCK_SHIFT".into(), behind));
     for token in [TOKEN, &full] {
         replace(&mut cluster[1], "token", token);
-        let refused = cluster[1].run_server();
-        refused.fails(ErrorCode::CertificateNotValidNow, &[]);
-        let message = &refused.err[refused.err.rfind("\nquorate: ").unwrap()..];
+        let line = cluster[1].fail_to_join(ErrorCode::CertificateNotValidNow, &[]);
+        let message = line.split_once("waiting to join").unwrap().1;
         let times =
             message.split_whitespace().filter_map(|word| clock::parse_rfc3339(word.trim_end_matches([',', '.'])));
         let days_ago = |time| clock::now().duration_since(time).unwrap().as_secs() / 86_400;
         assert_eq!(times.map(days_ago).collect::<BTreeSet<_>>(), [0, 2].into(), "{message}");
-        assert!(!cluster[1].server_dir().join("tls/etcd/server-ca.key").exists());
     }
+
+    // The server joins as soon as its clock is corrected.
     cluster[1].env.clear();
-    cluster[1].start_ready();
+    cluster[1].take_clock(-2 * 86_400);
+    cluster[1].start();
+    cluster[1].wait_event("join-waiting", &["certificate-not-valid-now"]);
+    cluster[1].set_clock(0);
+    cluster[1].wait_ready();
     cluster.stop();
 }

@@ -95,19 +95,20 @@ fn after_a_restore_of_one_the_others_join_it_with_its_data() {
     cluster.stop();
 }
 
-/// Two servers are reset, each for itself: neither may replace the data of the other, and an operator chooses.
+/// Two servers with different data are reset, each for itself: neither may replace the data of the other, and an operator chooses.
 #[test]
 fn servers_that_were_reset_separately_are_a_conflict() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3);
     cluster.start_in_order();
-    cluster[1].etcdctl(&["put", "a", "1"]);
+    cluster[1].stop();
+    cluster[0].etcdctl(&["put", "a", "1"]);
     cluster.stop();
     for number in [0, 1] {
         cluster[number].run_server_with(&["--cluster-reset"]).succeeds();
     }
     cluster[0].start_ready();
     let files = cluster[1].files_outside_cache();
-    cluster[1].run_server().fails(ErrorCode::ClusterConflict, &["node1"]);
+    cluster[1].run_server().fails(ErrorCode::ClusterConflict, &["node1", "--rejoin"]);
     assert_eq!(cluster[1].files_outside_cache(), files);
     // The third one has the data of before, which both continue.
     cluster[2].start_ready();

@@ -2,8 +2,8 @@
 //!
 //! Names of hosts are hexadecimal addresses here: `getaddrinfo` resolves them without a file or a server (`inet_aton`).
 
-use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -12,6 +12,7 @@ use quorate_base::error::ErrorCode;
 
 use super::join::wait_for_voters;
 use super::refused::replace;
+use crate::kit::relay::balance;
 use crate::kit::{Cluster, Etcd, Node, eventually};
 
 fn control(node: &Node) -> SocketAddr {
@@ -78,24 +79,6 @@ fn a_joiner_waits_for_a_server_that_hangs_up_and_passes_over_one_that_is_none() 
     cluster.stop();
 }
 
-/// Passes each connection on to the next of some servers.
-fn balancer(address: SocketAddr, servers: Vec<SocketAddr>) {
-    let listener = TcpListener::bind(address).unwrap();
-    std::thread::spawn(move || {
-        for (client, server) in listener.incoming().flatten().zip(servers.iter().cycle()) {
-            let Ok(server) = TcpStream::connect(server) else { continue };
-            let pass = |mut from: TcpStream, mut to: TcpStream| {
-                std::thread::spawn(move || {
-                    let _ = io::copy(&mut from, &mut to);
-                    let _ = to.shutdown(Shutdown::Write);
-                });
-            };
-            pass(client.try_clone().unwrap(), server.try_clone().unwrap());
-            pass(server, client);
-        }
-    });
-}
-
 /// RKE2's page on high availability: the registration address in front of all servers is in `tls-san` of each. It was
 /// taken for a name of the server itself: the join was refused, and so was the start of a member.
 #[test]
@@ -104,7 +87,7 @@ fn a_load_balancer_in_front_of_all_servers_is_a_cluster_to_join() {
     let address = Ipv4Addr::new(127, 0, 0, 9);
     let port = cluster[0].ports.supervisor();
     // The first connection leads back to the server that joins.
-    balancer(SocketAddr::from((address, port)), vec![control(&cluster[1]), control(&cluster[0])]);
+    balance(TcpListener::bind((address, port)).unwrap(), vec![control(&cluster[1]), control(&cluster[0])]);
     for node in cluster.nodes_mut() {
         node.args.extend([format!("--tls-san={}", name_of(address)), format!("--node-external-ip={address}")]);
     }
@@ -155,21 +138,4 @@ fn founders_with_the_token_of_another_cluster_say_so() {
         assert!(status == 503 && why.contains("the token contains the CA hash"), "{status}: {why}");
     }
     cluster.stop();
-}
-
-/// Regression test: a founder with the right token was only advised to print the token of a cluster that did not exist.
-#[test]
-fn founder_is_advised_to_compare_the_tokens() {
-    let mut cluster = Cluster::founding(&Etcd::usual(), 2);
-    let url = cluster[1].control_url();
-
-    // A server that is not in its own list waits to join, so it keeps running until the founder has asked it.
-    replace(&mut cluster[1], "token", "a-mistyped-password");
-    let unreachable = format!("https://127.0.0.99:{}", cluster[0].ports.supervisor());
-    replace(&mut cluster[1], "server", &unreachable);
-    cluster[1].start();
-    cluster[1].wait_event("join-waiting", &[]);
-
-    cluster[0].run_server().fails(ErrorCode::WrongToken, &[&url, "the same token on every server"]);
-    cluster[1].stop();
 }

@@ -3,9 +3,9 @@
 use std::os::unix::fs::symlink;
 
 use nix::sys::signal::Signal;
-use quorate_base::error::ErrorCode;
+use quorate_base::error::{ActionCondition, ActionKind, AdvisedAction, ErrorCode, ErrorReport};
 
-use super::{Node, Ran, eventually};
+use super::{Cluster, Node, Ran, eventually};
 
 /// The programs whose commands are run. Commands that only read the journal or the kernel log are skipped.
 const PROGRAMS: [&str; 7] = ["quorate", "systemctl", "mkdir", "mv", "rm", "du", "mount"];
@@ -24,7 +24,61 @@ fn printed(ended: &[Ran]) -> String {
     ended.iter().flat_map(|ran| [ran.succeeds(), &ran.err]).collect()
 }
 
+impl Ran {
+    /// Returns the error of a command that has failed with JSON output.
+    pub fn report(&self) -> Option<ErrorReport> {
+        self.err.lines().rev().find_map(|line| serde_json::from_str(line).ok())
+    }
+}
+
+impl Cluster {
+    /// Takes those of the `actions` of the server `here` that keep `side`, in order. Each of them must succeed, and a
+    /// start waits for the server, as `systemctl start` does.
+    #[track_caller]
+    pub fn keep_side(&mut self, here: usize, actions: &[AdvisedAction], side: ActionCondition) {
+        let steps: Vec<&AdvisedAction> = actions.iter().filter(|action| action.condition == Some(side)).collect();
+        assert!(!steps.is_empty(), "no step for {side:?}: {actions:#?}");
+
+        for step in steps {
+            let named = |name: &String| self.nodes().iter().position(|node| node.name == *name).unwrap();
+            let number = step.server.as_ref().map_or(here, named);
+            let node = &mut self[number];
+            println!("{}# {}", node.name, step.command);
+
+            let args: Vec<&str> = step.args.iter().map(String::as_str).collect();
+            node.has_ended();
+            match (step.kind, args[0]) {
+                (ActionKind::Service, "stop") if node.is_started() => node.stop(),
+                (ActionKind::Service, "stop") => {}
+                (ActionKind::Service, "start") => node.start_ready(),
+                (ActionKind::Quorate, "server") => _ = node.run_server_with(&args[1..]).succeeds(),
+                _ => panic!("not known: {step:?}"),
+            }
+        }
+    }
+}
+
 impl Node {
+    /// Starts a server whose join keeps failing with `code`, and stops it once it has logged that with these `facts`.
+    #[track_caller]
+    pub fn fail_to_join(&mut self, code: ErrorCode, facts: &[&str]) -> String {
+        self.start();
+        let line = self.wait_event("join-waiting", &[&[code.name()], facts].concat());
+        self.stop();
+        line
+    }
+
+    /// Waits until a recovered server does not start without the operator's choice, and returns its advice.
+    #[track_caller]
+    pub fn wait_blocked(&self, nodes: &[&str]) -> Vec<AdvisedAction> {
+        eventually("the wait for a choice", || {
+            let report = self.status().report()?;
+            let is_blocked = nodes.iter().all(|node| report.message.contains(node))
+                && report.actions.iter().any(|action| action.condition == Some(ActionCondition::KeepThisSide));
+            is_blocked.then_some(report.actions)
+        })
+    }
+
     /// Waits until the status reports the problem `code` with a hint that contains `fact`, and returns the hint.
     #[track_caller]
     pub fn hint(&self, code: ErrorCode, fact: &str) -> String {

@@ -27,6 +27,7 @@ pub mod kubernetes;
 mod members;
 pub mod network;
 mod node;
+mod notify;
 pub mod old_cluster;
 pub mod past;
 pub mod plain;
@@ -57,6 +58,7 @@ pub use etcd::{Etcd, minor_of_new_clusters};
 pub use hold::FaultHold;
 pub use network::Network;
 pub use node::{Host, Node, PATIENT_ELECTION_MILLIS};
+pub use notify::Notifications;
 pub use ports::Ports;
 pub use process::{
     assert_no_drafts, copy_dir, delete_dir, drafts_under, etcds_on, eventually_gone, eventually_no_drafts, fake_etcd,

@@ -176,6 +176,14 @@ impl Network {
         })
     }
 
+    /// Lets every node reach a server on the test's own loopback `address`, such as a bucket, during any partition.
+    pub fn share_loopback(&self, address: std::net::SocketAddr) {
+        for node in 0..self.nodes {
+            let listener = inside(Some(&self.namespace(node)), || std::net::TcpListener::bind(address).unwrap());
+            super::relay::balance(listener, vec![address]);
+        }
+    }
+
     /// Drops all packets between two nodes, in both directions.
     pub fn partition(&self, a: usize, b: usize) {
         self.cut(a, b);

@@ -139,3 +139,20 @@ fn buffer_of(from: &mut impl Read, buffer: &mut [u8]) -> Vec<u8> {
     let count = from.read(buffer).unwrap_or(0);
     buffer[..count].to_vec()
 }
+
+/// Passes each connection to `listener` on to the next of the `servers`.
+pub fn balance(listener: TcpListener, servers: Vec<SocketAddr>) {
+    std::thread::spawn(move || {
+        for (client, server) in listener.incoming().flatten().zip(servers.iter().cycle()) {
+            let Ok(server) = TcpStream::connect(server) else { continue };
+            let pass = |mut from: TcpStream, mut to: TcpStream| {
+                std::thread::spawn(move || {
+                    let _ = std::io::copy(&mut from, &mut to);
+                    let _ = to.shutdown(Shutdown::Write);
+                });
+            };
+            pass(client.try_clone().unwrap(), server.try_clone().unwrap());
+            pass(server, client);
+        }
+    });
+}

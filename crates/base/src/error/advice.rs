@@ -123,10 +123,21 @@ impl AdvisedAction {
             return self.into();
         }
 
-        let service = |verb| Self { server: self.server.clone(), condition: self.condition, ..Self::service(verb) };
-        let stop = service(ServiceVerb::Stop);
-        let start = service(ServiceVerb::Start);
-        Advice::new(format!("{stop} && {self} && {start}"), [stop, self, start])
+        let stop = self.service_step(ServiceVerb::Stop);
+        let rest = self.and_start();
+        Advice::new(format!("{stop} && {rest}"), std::iter::once(stop).chain(rest.actions))
+    }
+
+    /// Returns the steps that run this action on a stopped server, and then start the service.
+    #[must_use]
+    pub fn and_start(self) -> Advice {
+        let start = self.service_step(ServiceVerb::Start);
+        Advice::new(format!("{self} && {start}"), [self, start])
+    }
+
+    /// Returns a step for the service on the same server, with the same condition.
+    fn service_step(&self, verb: ServiceVerb) -> Self {
+        Self { server: self.server.clone(), condition: self.condition, ..Self::service(verb) }
     }
 }
 

@@ -215,7 +215,8 @@ codes! {
         "Set a different `node-name`. If the other server is permanently gone, remove it with `quorate member remove \
         NAME` instead.";
     PeerUnreachable "peer-unreachable" Refused
-        "Two servers cannot reach each other's peer URL. If one of them was joining, nothing was changed.",
+        "Two servers cannot reach each other's peer URL. A server that is joining or founding a cluster keeps \
+        retrying.",
         "Open the peer port (2380) in both directions between all servers, and check `node-ip`. If a server is behind \
         NAT, add the address from the message to its `tls-san`.";
     HostNotSwitched "host-not-switched" Failed
@@ -463,11 +464,11 @@ codes! {
         "Run `quorate member list` to see which members are unreachable, and why.";
     ClusterHasQuorum "cluster-has-quorum" Refused
         "The cluster cannot be reset or restored on this server while the other servers still have quorum, because \
-        they would keep serving the previous data. With a shared database, this code means that the database already \
-        has all of this server's data, so no reset is needed.",
+        they would keep serving the previous data. Either they have responded, or the bucket is gaining their writes. \
+        With a shared database, this code means that the database already has all of this server's data, so no reset \
+        is needed.",
         "To rejoin the cluster, start this server normally. To restore a snapshot, stop the other servers first. They \
-        rejoin when you start them again. To override this check, add `--force`, or the `--exclude` flags that the \
-        message gives.";
+        rejoin when you start them again. To override this check, add the flags that the message gives.";
     NewerDataElsewhere "newer-data-elsewhere" Refused
         "Another server or the shared database has newer data than this server, so a reset on this server could lose \
         acknowledged writes.",
@@ -485,9 +486,9 @@ codes! {
         "Recover on a server that still has its disk, or bring the missing files back. To continue with the data that \
         is left, add `--accept-loss` to `quorate restore`.";
     ClusterConflict "cluster-conflict" Refused
-        "This server and other servers have conflicting data. Either the cluster was reset on more than one server, or \
-        the servers belong to different clusters. Nothing was changed.",
-        "Decide which data to keep. To compare the data, use `quorate etcd-snapshot diff`, which accepts both \
+        "This server and other servers have conflicting data. The cluster was reset on more than one server, or it \
+        has kept serving after this server was reset, or the servers belong to different clusters. Nothing was changed.",
+        "Decide which data to keep, and follow the steps in the message. To compare the data, use `quorate etcd-snapshot diff`, which accepts both \
         snapshots and the old data that `quorate status -v` lists. To replace a server's data with the other servers' \
         data, run `quorate server --rejoin` on it. If a server was reset by mistake, run `quorate restore --undo` \
         on it. Both commands keep the data that they replace. For details, see docs/recover/restore.md.";
@@ -1211,6 +1212,11 @@ codes! {
         "A certificate from `quorate certificate client` expires within 30 days, or has expired within the last 7 \
         days. quorate cannot renew it. This is a warning, and does not affect the server's health.",
         "Run `quorate certificate client` again with the same name, and give the new files to the program.";
+    ClusterInitUnsafe "cluster-init-unsafe" Failed
+        "This server has `cluster-init`, other members and no bucket. If it lost its disk, it would start a new, empty \
+        cluster instead of rejoining. This is a warning, and does not affect the server's health.",
+        "Replace `cluster-init` with the `server` line from the message, make sure that the token is configured, and \
+        restart the server.";
     TokenFileMismatch "token-file-mismatch" Failed
         "`token-file` does not contain this cluster's token, so it has no effect. The server works, but could not \
         rejoin if it lost its data. This is a warning, and does not affect the server's health.",

@@ -172,6 +172,8 @@ pub fn save_if_changed(input: &RecordInput, facts: &MemberHealth) -> Result<Reco
     });
     now.update_servers(listed, clock::unix_seconds(clock::now()));
     now.expects_others &= now.member_count() < 2;
+    let voters = facts.member_list.iter().filter(|member| !member.is_learner).count();
+    now.founders.take_if(|founders| voters >= *founders);
     if now.epoch > 1 {
         let same = before.as_ref().filter(|before| before.cluster_id == now.cluster_id);
         now.most_members = same.and_then(|before| before.most_members).max(Some(facts.member_list.len()));

@@ -1,4 +1,4 @@
-//! Reports a recovery that is unfinished, because configured servers have not rejoined.
+//! Reports a new or recovered cluster that is incomplete, because configured servers have not joined it.
 
 use quorate_base::error::ErrorCode;
 
@@ -21,13 +21,15 @@ pub struct ConfiguredServer {
     pub matches: ServerMatch,
 }
 
-/// The configured servers that have not rejoined since a recovery.
+/// The configured servers that have not joined since the cluster was created or recovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AbsentServers {
     pub members: usize,
     pub configured: usize,
     /// The entries of `server` that match no member. They may include DNS names of members.
     pub unmatched_urls: Vec<String>,
+    /// True if the cluster has never had all of its founders.
+    pub is_new: bool,
 }
 
 impl AbsentServers {
@@ -41,22 +43,46 @@ impl AbsentServers {
         if epoch < 2 || members >= configured {
             return None;
         }
-        let unmatched = servers.iter().filter(|server| server.matches == ServerMatch::Unknown);
-        Some(Self { members, configured, unmatched_urls: unmatched.map(|server| server.url.clone()).collect() })
+        Some(Self { members, configured, unmatched_urls: unmatched_urls(servers), is_new: false })
+    }
+
+    /// Compares the number of `voters` of a new cluster with its `founders`. Returns `None` if the operator has
+    /// shortened the `server` option to match.
+    #[must_use]
+    pub fn of_new_cluster(founders: usize, voters: usize, servers: &[ConfiguredServer]) -> Option<Self> {
+        let configured = founders.min(servers.len());
+        (voters < configured).then(|| Self {
+            members: voters,
+            configured,
+            unmatched_urls: unmatched_urls(servers),
+            is_new: true,
+        })
     }
 
     pub(super) fn problem(&self) -> HealthProblem {
-        let Self { members, configured, unmatched_urls } = self;
-        let mut message =
-            format!("since its recovery, the cluster has only {members} of its {configured} configured servers");
+        let Self { members, configured, unmatched_urls, is_new } = self;
+        let mut message = if *is_new {
+            format!("the new cluster has only {members} of its {configured} founders")
+        } else {
+            format!("since its recovery, the cluster has only {members} of its {configured} configured servers")
+        };
         if members + unmatched_urls.len() == *configured {
             message = format!("{message}, and is waiting for {}", unmatched_urls.join(", "));
         }
         let code = if *members < 3 { ErrorCode::NoFailureTolerated } else { ErrorCode::MemberUnreachable };
-        let next = "start the missing servers or their replacements, which then join by themselves. To run with fewer \
-                    servers, remove them from `server`, and restart this server";
+        let step = if *is_new {
+            "check the status on the missing servers, which says why they have not joined"
+        } else {
+            "start the missing servers or their replacements, which then join by themselves"
+        };
+        let next = format!("{step}. To run with fewer servers, remove them from `server`, and restart this server");
         problem(HealthCondition::Degraded, code, message, next)
     }
+}
+
+fn unmatched_urls(servers: &[ConfiguredServer]) -> Vec<String> {
+    let unmatched = servers.iter().filter(|server| server.matches == ServerMatch::Unknown);
+    unmatched.map(|server| server.url.clone()).collect()
 }
 
 #[cfg(test)]
@@ -76,6 +102,21 @@ mod tests {
             },
         };
         text.chars().map(server).collect()
+    }
+
+    #[test]
+    fn new_cluster_waits_for_its_founders() {
+        for (what, founders, voters, listed, expected) in [
+            ("alone", 3, 1, "tab", Some(3)),
+            ("a learner", 3, 2, "tmm", Some(3)),
+            ("three of five", 5, 3, "tmmab", Some(5)),
+            ("a shortened list", 5, 3, "tmm", None),
+            ("a longer list", 3, 2, "tmabc", Some(3)),
+            ("joined through a load balancer", 5, 3, "L", None),
+        ] {
+            let found = AbsentServers::of_new_cluster(founders, voters, &servers(listed));
+            assert_eq!(found.map(|absent| absent.configured), expected, "{what}");
+        }
     }
 
     #[test]

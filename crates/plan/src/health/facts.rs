@@ -17,6 +17,7 @@ use crate::disk_space::DiskContents;
 use crate::external::problems::ExternalFacts;
 use crate::health::absent_servers::AbsentServers;
 use crate::rejoin::DivergedCluster;
+use crate::restore::late_writes::LateWriteFinding;
 use crate::space::obstacle::ReclaimObstacle;
 
 /// The server is degraded once the database reaches this percentage of its quota.
@@ -221,6 +222,8 @@ pub struct ServerFacts {
     pub undecided_without: Vec<String>,
     /// Set if other nodes are serving a different incarnation of this cluster.
     pub other_life: Option<DivergedCluster>,
+    /// Set if the bucket has a write that the cluster has made since this server lost its quorum.
+    pub late_write: Option<LateWriteFinding>,
     /// Set if another server is running with a copy of this server's data.
     pub copied: Option<ErrorReport>,
     /// Set if a URL in `server` leads to an unrelated cluster.
@@ -237,7 +240,7 @@ pub struct ServerFacts {
     pub others_serve: bool,
     /// All servers of the cluster. The list may be empty if there is only one server.
     pub servers: Vec<ObservedServer>,
-    /// Set if the cluster has been recovered, and has fewer members than `server` lists.
+    /// Set if a new or recovered cluster has fewer members than `server` lists.
     pub absent_servers: Option<AbsentServers>,
     /// The cluster's Raft heartbeat interval.
     pub heartbeat: Duration,

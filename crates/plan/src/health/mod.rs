@@ -136,6 +136,7 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     let is_undecided = problems.iter().any(|problem| problem.code == ErrorCode::OperationUndecided);
     problems.extend(of_cluster.into_iter().map(|found| match found.code {
         ErrorCode::NoQuorum if is_undecided => HealthProblem { next: None, actions: Vec::new(), ..found },
+        ErrorCode::NoQuorum => with_late_write(found, seen),
         _ => found,
     }));
 
@@ -162,6 +163,18 @@ pub fn assess(seen: &ServerFacts) -> HealthAssessment {
     let condition = problems.first().map_or(HealthCondition::Healthy, |problem| problem.condition);
     let knows_files = ![&seen.storage.database, &seen.storage.log].contains(&&FilePresence::Unknown);
     HealthAssessment { condition, problems, knows_files }
+}
+
+/// Adds to a lost quorum that the bucket shows a quorum elsewhere. While that is recent, a recovery is not advised.
+fn with_late_write(lost: HealthProblem, seen: &ServerFacts) -> HealthProblem {
+    let Some(finding) = &seen.late_write else { return lost };
+    let message = format!("{}. {}", lost.message, finding.text);
+    if !finding.is_recent {
+        return HealthProblem { message, ..lost };
+    }
+
+    let text = format!("repair the network between this server and {}, and do not recover this server", finding.node);
+    HealthProblem { message, next: Some(text), actions: Vec::new(), ..lost }
 }
 
 /// Reports a cluster-wide restore that cannot be decided until more servers respond.

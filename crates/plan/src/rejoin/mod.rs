@@ -10,9 +10,14 @@
 //! - A later incarnation does not replace data whose cluster still had a quorum after that incarnation started. The
 //!   server that was reset was merely partitioned, and clients kept writing here. This server then keeps its data, even
 //!   if all servers restart, and an operator must choose a side (see [`LocalMemberState::has_outlived`]).
+//! - The first start after a reset, restore or undo never creates a second cluster beside servers that respond (see
+//!   `unserved`). `model` checks these rules for three servers.
 
 mod divergence;
+#[cfg(test)]
+mod model;
 mod survey;
+mod unserved;
 
 use std::time::Duration;
 
@@ -23,6 +28,7 @@ pub use self::survey::{LocalMemberState, SurveyAnswer, SurveyRequest};
 use crate::cluster_record::MemberRemoval;
 pub use crate::command::stopped;
 use crate::incarnation::Incarnation;
+use crate::recovered::PreviousCluster;
 
 /// How long a starting server keeps waiting for a later incarnation after its server stops responding. The operator may
 /// have stopped that server to reset it again, as its status advises.
@@ -36,6 +42,8 @@ pub enum ReplaceReason {
         /// Set if the local log continues past this position. The later incarnation does not have those entries.
         unknown_after: Option<LogPosition>,
     },
+    /// Another server is serving the same restored data, which has never been served here.
+    SameData,
     /// The member was removed from the cluster, but may rejoin.
     Removed,
     /// The data is an old copy. The member once applied the entry with this index, but its log no longer contains it.
@@ -69,6 +77,19 @@ pub enum WaitReason {
     Announced { node: String },
     /// The named node reports that the local data is an old copy. The member must not vote with that data.
     OldCopy { node: String },
+    /// The cluster that a recovery has left has served clients since. Only an operator can end this wait.
+    PreviousCluster(PreviousCluster),
+    /// These nodes may be about to serve another incarnation. If `gives_way` is false, they are expected to wait.
+    Rival { nodes: Vec<String>, gives_way: bool },
+}
+
+impl RejoinDecision {
+    /// Checks whether the server still claims the right to serve its data. A server that has withdrawn its claim must
+    /// renew it, and survey the other servers again, before it starts etcd.
+    #[must_use]
+    pub const fn keeps_claim(&self) -> bool {
+        matches!(self, Self::Start | Self::Wait(WaitReason::Rival { gives_way: false, .. }))
+    }
 }
 
 /// Detects an old copy of the data. Returns the highest index that the member once applied but no longer has, and the
@@ -100,6 +121,12 @@ pub fn is_decisive(own: &LocalMemberState, answer: &SurveyAnswer) -> bool {
 /// Decides what a server that has data should do, based on the other servers' responses to one survey.
 #[must_use]
 pub fn decide(own: &LocalMemberState, answers: &[SurveyAnswer]) -> RejoinDecision {
+    if let Some(recovered) = &own.unserved
+        && let Some(decision) = unserved::decide(own, recovered, answers)
+    {
+        return decision;
+    }
+
     let serving = || answers.iter().filter(|answer| answer.has_quorum);
     let ours = serving().find(|answer| answer.cluster_id == own.cluster_id);
 
@@ -137,6 +164,31 @@ pub fn decide(own: &LocalMemberState, answers: &[SurveyAnswer]) -> RejoinDecisio
             RejoinDecision::Conflict(ours.into_iter().chain(theirs).map(|answer| answer.node.clone()).collect())
         }
     }
+}
+
+/// Returns the servers that `--rejoin` would make this server join. These are the servers of other clusters that have a
+/// quorum or, if there are none, the recovered servers that wait for an operator.
+#[must_use]
+pub fn servers_to_join<'a>(own: &LocalMemberState, answers: &'a [SurveyAnswer]) -> Vec<&'a SurveyAnswer> {
+    let others = || answers.iter().filter(|answer| answer.cluster_id != own.cluster_id);
+    let serving: Vec<&SurveyAnswer> = others().filter(|answer| answer.has_quorum).collect();
+
+    // Two blocked servers must not give up their data for each other.
+    let is_blocked = own.unserved.as_ref().is_some_and(|recovered| recovered.blocked_by.is_some());
+    if !serving.is_empty() || is_blocked {
+        return serving;
+    }
+    others().filter(|answer| answer.blocked_by().is_some()).collect()
+}
+
+/// Returns the cluster that has blocked this server, if `--rejoin` may join it although no cluster is serving.
+///
+/// Another server must still have data that it can serve. Otherwise, the other servers may already have given up their
+/// data for this server.
+#[must_use]
+pub fn previous_to_join<'a>(own: &'a LocalMemberState, answers: &[SurveyAnswer]) -> Option<&'a PreviousCluster> {
+    let has_data = |answer: &SurveyAnswer| answer.cluster_id != own.cluster_id && answer.blocked_by().is_none();
+    own.unserved.as_ref()?.blocked_by.as_ref().filter(|_| answers.iter().any(has_data))
 }
 
 /// Remembers the earlier surveys of one start, so that a later incarnation still counts for a while after its server

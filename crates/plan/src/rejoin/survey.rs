@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster_record::MemberRemoval;
 use crate::incarnation::{AnnouncedReset, Incarnation, LastQuorum};
+use crate::recovered::{PreviousCluster, RecoveredData};
 
 /// The margin for comparing timestamps that were truncated to whole seconds. A quorum only counts as later than a reset
 /// if it is later by more than this.
@@ -22,7 +23,7 @@ pub(super) const SHORT_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The body of `POST /v1/survey`, which a server sends to the other servers before it starts etcd.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SurveyRequest {
     /// The requesting server's member ID, in hexadecimal.
     pub member_id: String,
@@ -31,18 +32,22 @@ pub struct SurveyRequest {
     /// True if the responder should also report the last entry of its Raft log.
     #[serde(default)]
     pub with_last_entry: bool,
+    /// The requesting server's control URL, if it is serving clients. A responder in another cluster surveys it in turn.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub control_url: Option<String>,
 }
 
 impl SurveyRequest {
     /// Creates the request that a starting server sends.
     #[must_use]
     pub fn of(member_id: &str, own: &LocalMemberState) -> Self {
-        Self { member_id: member_id.to_owned(), cluster_id: own.cluster_id.clone(), with_last_entry: false }
+        Self { member_id: member_id.to_owned(), cluster_id: own.cluster_id.clone(), ..Self::default() }
     }
 }
 
 /// A server's response to a [`SurveyRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a separate fact")]
 pub struct SurveyAnswer {
     /// The responder's node name.
     pub node: String,
@@ -86,6 +91,21 @@ pub struct SurveyAnswer {
     /// The time on the responder's clock, in Unix seconds. Older versions of quorate do not send it.
     #[serde(default)]
     pub clock: Option<u64>,
+    /// The number of members in the responder's record. Versions up to 0.7.0 send neither this nor the next three fields.
+    #[serde(default)]
+    pub members: Option<usize>,
+    /// True if the responder will not start etcd without surveying the other servers again.
+    #[serde(default)]
+    pub is_waiting: bool,
+    /// The data with which a recovery has left the responder.
+    #[serde(default)]
+    pub recovered: Option<RecoveredData>,
+    /// True if etcd has never run on the `recovered` data.
+    #[serde(default)]
+    pub is_unserved: bool,
+    /// True if the responder has only proved that it has the token.
+    #[serde(skip)]
+    pub has_other_cas: bool,
     /// When the response arrived, in Unix seconds on the requesting server's clock.
     #[serde(skip)]
     pub heard: Option<u64>,
@@ -101,6 +121,12 @@ impl SurveyAnswer {
 
     fn history(&self) -> ClusterHistory<'_> {
         ClusterHistory { epoch: self.epoch, cluster_id: &self.cluster_id, predecessors: &self.lives }
+    }
+
+    /// Returns the cluster that keeps the responder from starting etcd, until an operator chooses a side.
+    #[must_use]
+    pub fn blocked_by(&self) -> Option<&PreviousCluster> {
+        if self.is_unserved { self.recovered.as_ref()?.blocked_by.as_ref() } else { None }
     }
 
     /// Returns true if this responder's incarnation descends from the incarnation of the responder `other`.
@@ -150,6 +176,10 @@ pub struct LocalMemberState {
     pub announced: Option<AnnouncedReset>,
     /// The most recent evidence that the cluster had a quorum.
     pub quorum: Option<LastQuorum>,
+    /// The number of members in the cluster record.
+    pub members: usize,
+    /// Set if a recovery has made this server the only member, and etcd has not run on the data since.
+    pub unserved: Option<RecoveredData>,
 }
 
 impl LocalMemberState {
@@ -184,13 +214,17 @@ impl LocalMemberState {
     /// Returns true if the responder has a later incarnation, but this cluster still had a quorum after that
     /// incarnation started.
     ///
-    /// This is certain if this server knew about the later incarnation while it had a quorum. Otherwise, the two sides
-    /// have had no contact since the reset, and their logs cannot be ordered. Log length proves nothing, because the
-    /// operator may have reset a server that was behind after the quorum was lost. So the times are compared instead.
-    /// The response includes the responder's clock, which cancels out the offset between the two clocks. Returns false
-    /// if any of these times is unknown.
+    /// This is certain if the responder has seen that quorum, or if this server knew about the later incarnation while
+    /// it had the quorum. Otherwise, the two sides have had no contact since the reset, and their logs cannot be
+    /// ordered. Log length proves nothing, because the operator may have reset a server that was behind after the
+    /// quorum was lost. So the times are compared instead. The response includes the responder's clock, which cancels
+    /// out the offset between the two clocks. Returns false if any of these times is unknown.
     #[must_use]
     pub fn has_outlived(&self, answer: &SurveyAnswer) -> bool {
+        if answer.blocked_by().is_some_and(|previous| previous.cluster_id == self.cluster_id) {
+            return true;
+        }
+
         let (Some(quorum), Some(end)) = (&self.quorum, answer.end_record_of(self)) else { return false };
         let after_ours = answer.lives.iter().skip_while(|life| life.cluster_id != self.cluster_id).skip(1);
         let mut later = after_ours.map(|life| &life.cluster_id).chain([&answer.cluster_id]);

@@ -7,6 +7,7 @@ use super::*;
 use crate::cluster_record::RemovedBy;
 use crate::command::CliInvocation;
 use crate::incarnation::{AnnouncedReset, LastQuorum};
+use crate::recovered::RecoveredData;
 
 const fn at(term: u64, index: u64) -> LogPosition {
     LogPosition { term, index }
@@ -29,25 +30,7 @@ fn own() -> LocalMemberState {
 }
 
 fn answer(node: &str, epoch: u64, cluster_id: &str, has_quorum: bool) -> SurveyAnswer {
-    SurveyAnswer {
-        node: node.into(),
-        member_name: String::new(),
-        epoch,
-        cluster_id: cluster_id.into(),
-        lives: Vec::new(),
-        has_quorum,
-        is_member: false,
-        is_crashing: false,
-        removal: None,
-        applied: None,
-        committed: None,
-        last_entry: None,
-        revision: None,
-        free: None,
-        maintenance_until: None,
-        clock: None,
-        heard: None,
-    }
+    SurveyAnswer { node: node.into(), epoch, cluster_id: cluster_id.into(), has_quorum, ..SurveyAnswer::default() }
 }
 
 fn member(node: &str) -> SurveyAnswer {
@@ -154,9 +137,62 @@ fn each_row_of_the_table() {
     let others = [member("b"), later("c", 3, "c3", None), answer("d", 1, "c1", true)];
     let (nodes, later) = (vec!["c".into(), "d".into()], vec!["c3".into()]);
     let reset = LocalMemberState { lives: vec![life(1, "c1", Some(LogPosition::default()))], ..own() };
-    let other = DivergedCluster { nodes, later, is_earlier: true, is_next: true };
+    let other =
+        DivergedCluster { nodes, later, is_earlier: true, is_next: true, clusters: 2, ..DivergedCluster::default() };
     assert_eq!(DivergedCluster::of(&reset, &others), other);
     assert!(is_decisive(&own(), &member("b")) && !is_decisive(&own(), &old_copy(member("b"))));
+}
+
+fn recovered(revision: i64, digest: &str) -> RecoveredData {
+    RecoveredData { revision, digest: Some(digest.into()), ..RecoveredData::default() }
+}
+
+/// Returns a response from a server that was recovered from the same cluster as this server.
+fn sibling(data: RecoveredData, has_quorum: bool) -> SurveyAnswer {
+    SurveyAnswer {
+        lives: own().lives,
+        members: Some(1),
+        is_unserved: !has_quorum,
+        recovered: Some(data),
+        ..answer("b", 2, "c9", has_quorum)
+    }
+}
+
+#[test]
+fn first_start_after_a_recovery() {
+    let unserved = LocalMemberState { members: 1, unserved: Some(recovered(7, "a")), ..own() };
+    let previous = |node, has_quorum| SurveyAnswer { members: Some(3), ..answer(node, 1, "c1", has_quorum) };
+    let waiting = |answer| SurveyAnswer { is_waiting: true, ..answer };
+    let names = |nodes: &[&str]| nodes.iter().map(|node| (*node).to_owned()).collect::<Vec<_>>();
+    let rival = |nodes: &[&str], gives_way| RejoinDecision::Wait(WaitReason::Rival { nodes: names(nodes), gives_way });
+    let blocker = PreviousCluster { cluster_id: "c1".into(), nodes: names(&["b", "c"]) };
+    let blocked = RejoinDecision::Wait(WaitReason::PreviousCluster(blocker.clone()));
+
+    for (what, answers, expected) in [
+        ("no server responds", vec![], RejoinDecision::Start),
+        ("the previous cluster serves", vec![previous("b", true), previous("c", true)], blocked.clone()),
+        ("a minority of it runs", vec![previous("b", false)], RejoinDecision::Start),
+        ("two URLs lead to that minority", vec![previous("b", false); 2], RejoinDecision::Start),
+        ("a majority of it starts", vec![previous("b", false), previous("c", false)], rival(&["b", "c"], false)),
+        ("that majority waits", vec![waiting(previous("b", false)), previous("c", false)], RejoinDecision::Start),
+        (
+            "the same data is served",
+            vec![sibling(recovered(7, "a"), true)],
+            RejoinDecision::Replace(ReplaceReason::SameData),
+        ),
+        ("other data is served", vec![sibling(recovered(7, "b"), true)], RejoinDecision::Conflict(names(&["b"]))),
+        ("newer data is about to be served", vec![sibling(recovered(8, "b"), false)], rival(&["b"], true)),
+        ("older data is about to be served", vec![sibling(recovered(6, "b"), false)], rival(&["b"], false)),
+        ("the server with that data waits", vec![waiting(sibling(recovered(8, "b"), false))], RejoinDecision::Start),
+    ] {
+        assert_eq!(decide(&unserved, &answers), expected, "{what}");
+    }
+
+    let has_seen = RecoveredData { blocked_by: Some(blocker), ..recovered(7, "a") };
+    assert_eq!(decide(&LocalMemberState { unserved: Some(has_seen), ..unserved.clone() }, &[]), blocked);
+
+    let has_served = LocalMemberState { unserved: None, ..unserved };
+    assert_eq!(decide(&has_served, &[previous("b", true), previous("c", true)]), RejoinDecision::Start);
 }
 
 #[test]
@@ -264,7 +300,8 @@ fn both_remedies_of_a_conflict_are_commands() {
     let given = CliInvocation { common: " --data-dir=/srv/x".into(), ..CliInvocation::default() };
     let words = |later: &[&str], is_earlier| {
         let later = later.iter().map(|id| (*id).to_owned()).collect();
-        DivergedCluster { nodes: vec!["node1".into()], later, is_earlier, is_next: true }.remedies(&given)
+        let nodes = vec!["node1".into()];
+        DivergedCluster { nodes, later, is_earlier, is_next: true, ..DivergedCluster::default() }.remedies(&given)
     };
     let (of_majority, of_reset) = (words(&["c3"], false), words(&[], true));
     assert!(of_majority.contains("&& quorate server --data-dir=/srv/x --rejoin &&"), "{of_majority}");

@@ -49,6 +49,8 @@ pub enum RestoreObstacle {
     SurvivingServer,
     /// The servers that the backup names still have a quorum.
     SecondCluster,
+    /// The bucket is gaining writes from servers that this server cannot reach.
+    ClusterStillWrites,
     /// An earlier restore has discarded the data in the newest snapshot.
     DiscardedData,
     /// The requested time may select outdated data.
@@ -85,7 +87,7 @@ impl RestoreIntent {
             _ if accepted == RestoreOverride::Force => false,
             RestoreObstacle::UncertainTime => is_strict,
             _ if entrance == Rehearsal => false,
-            RestoreObstacle::ArchiveEndsEarly => is_strict,
+            RestoreObstacle::ArchiveEndsEarly | RestoreObstacle::ClusterStillWrites => is_strict,
             RestoreObstacle::NewerData => is_strict && self.wants_newest(),
             RestoreObstacle::SurvivingServer => self.wants_newest(),
             RestoreObstacle::DiscardedData => selection == BackupSelection::LatestSnapshot,

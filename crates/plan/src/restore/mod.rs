@@ -8,11 +8,12 @@
 //! - `retired` describes replaced data, and chooses which of it to delete.
 //!
 //! [`method`] comes before all of this, and chooses what `quorate restore` does. [`survivors`] then keeps it from
-//! choosing a backup over the data of another server.
+//! choosing a backup over the data of another server, and [`late_writes`] from splitting a cluster that is serving.
 
 mod identity;
 pub mod intent;
 mod interruption;
+pub mod late_writes;
 pub mod loss;
 pub mod method;
 mod retired;

@@ -38,7 +38,7 @@ diagnostic! { SurvivorRefusal {
             "to join that cluster, remove any `cluster-init` from this server's configuration, set `server: {url}` and \
              the token, and run: {restart}. To rehearse a recovery, add --copy. To refresh a staging cluster, \
              give it its own token, and restore a file from `quorate etcd-snapshot export @latest FILE`. To \
-             create a second cluster anyway, add {}",
+             restore anyway, add {}. This server then waits for your choice if that cluster is still serving",
             exclude(all)
         );
         Advice::new(text, [restart, exclude(all)])

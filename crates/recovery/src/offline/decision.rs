@@ -107,6 +107,10 @@ impl RestoreOrder<'_> {
 
     /// Chooses the method, and adds the obstacles that the operator has accepted to the notes in `found`.
     pub async fn decide(&self, found: &mut RecoveryAssessment) -> Result<RestoreMethod, AppError> {
+        if *self.data != RequestedData::Previous {
+            crate::unserved::check_not_blocked(self.config)?;
+        }
+
         let is_new = self.replaces_unused(found);
         let accepts_loss = self.intent.accepted != RestoreOverride::None;
         if is_new {

@@ -32,7 +32,9 @@ use quorate_etcd::binary;
 use quorate_etcd::cluster::last_refusal;
 use quorate_etcd::data_state::data_state;
 use quorate_etcd::settings::ListenAddresses;
+use quorate_plan::recovered::guards_first_start;
 use quorate_plan::restore::LocalCas;
+use quorate_plan::restore::intent::RestoreObstacle;
 use quorate_plan::restore_vote::AcceptorState;
 use quorate_plan::revision::RESTART_WATCHERS_WARNING;
 use quorate_plan::start::{DataState, KnownSnapshot};
@@ -43,6 +45,7 @@ use crate::data_lock::lock_data;
 use crate::database_cas::DatabaseCas;
 use crate::isolated_etcd::IsolatedProgram;
 use crate::journal::OperationKind;
+use crate::late_writes::LateWriteCheck;
 use crate::offline::access::LentAccess;
 use crate::offline::backups::newer_backup_note;
 use crate::offline::input::RestoredBackup;
@@ -55,7 +58,8 @@ use crate::shared_database::{DatabaseInspector, ReplacementKind};
 use crate::source::SnapshotInput;
 use crate::vote::{OperationUndecided, VoteRecord};
 use crate::{
-    ca_recovery, first_start, identity, known_backups, rejoin, retired, shared_database, survivors, swap, vote,
+    ca_recovery, first_start, identity, known_backups, rejoin, retired, shared_database, survivors, swap, unserved,
+    vote,
 };
 
 /// The warning for a restore or undo whose server is not serving yet, and has therefore written no timeline record.
@@ -201,6 +205,8 @@ async fn recover_this_server(
         RecoveryAction::Restore { .. } | RecoveryAction::Import { .. } => OperationKind::Restore,
     };
 
+    let late_writes = LateWriteCheck::start(&config.node_name, data, &config.snapshot.s3);
+
     // Find the new data, and the etcd that will run on it.
     let source = DataSource::find(config, options, control).await?;
     let mut first_notes = source.notes(config);
@@ -243,6 +249,7 @@ async fn recover_this_server(
         revision_to_exceed: None,
         installed: Some(binary),
         announcement: None,
+        guards_first_start: false,
     };
 
     // A real run needs the data directory for itself.
@@ -254,6 +261,9 @@ async fn recover_this_server(
     };
 
     let mut peers = Box::pin(check_other_servers(&mut operation, kind)).await?;
+    if !peers.silent.is_empty() {
+        first_notes.extend(late_writes.finish(flag_to_ignore_late_writes(options), control).await?);
+    }
 
     // Unless this is an undo, the dry run and the real run both start with `RecoveryOperation::check`.
     let mut report = if options.dry_run {
@@ -301,6 +311,12 @@ async fn recover_this_server(
         etcd_version: target_datastore.is_etcd().then_some(operation.program.version),
         ..report
     })
+}
+
+/// Returns the flag with which the operation would not watch the bucket, or `None` if it does not watch anyway.
+fn flag_to_ignore_late_writes(options: &RecoveryOptions) -> Option<&'static str> {
+    let watches = !options.dry_run && options.intent.stops_at(RestoreObstacle::ClusterStillWrites);
+    watches.then_some(if options.intent.is_planned() { "--accept-loss" } else { "--force" })
 }
 
 /// Returns the `--etcd-binary` that was given, if the data in use has another minor version than `program`.
@@ -396,15 +412,25 @@ async fn check_other_servers(
     let data = operation.data;
     let options = operation.options;
 
+    // A server that waits for the operator's choice cannot start, so its reset flag must not prevent that choice.
     if kind != OperationKind::Undo {
-        operation.check_reset_flag()?;
+        match unserved::check_not_blocked(config) {
+            Ok(()) => operation.check_reset_flag()?,
+            Err(_) if options.intent.is_forced() => {}
+            Err(blocked) => return Err(blocked),
+        }
     }
     check_shared_database(config, data, kind, options).await?;
 
     // The members of an etcd cluster would keep accepting writes. The other servers on a shared database adopt whatever
     // it contains afterwards.
-    if kind == OperationKind::Migration || !target_datastore_after(config, data, options)?.is_shared() {
-        return PeerCheck::ask(config, data, kind, options).await;
+    let target = target_datastore_after(config, data, options)?;
+    if kind == OperationKind::Migration || !target.is_shared() {
+        let peers = PeerCheck::ask(config, data, kind, options).await?;
+        operation.guards_first_start = target.is_etcd()
+            && !binary::datastore(config, data).is_shared()
+            && guards_first_start(options.intent, peers.is_any_serving());
+        return Ok(peers);
     }
     if kind == OperationKind::Reset && options.intent.is_planned() {
         operation.warnings.extend(survivors::check_other_copies(config, &options.excluded).await?);

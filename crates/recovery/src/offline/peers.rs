@@ -269,6 +269,11 @@ impl PeerCheck {
         serving.map(|answer| answer.node.clone()).chain(self.configured_serving.iter().cloned()).collect()
     }
 
+    /// Checks whether any server has responded with a quorum, whichever cluster it is in.
+    pub(super) fn is_any_serving(&self) -> bool {
+        !self.configured_serving.is_empty() || self.answers.iter().any(|answer| answer.has_quorum)
+    }
+
     /// Returns the other members of this cluster that have responded.
     pub(super) fn members_that_respond(&self) -> Vec<String> {
         let members = self.answers.iter().filter(|answer| answer.cluster_id == self.own.cluster_id);

@@ -29,7 +29,7 @@ use quorate_services::cluster::reset_watch::IncarnationState;
 use quorate_services::cluster::service::ClusterService;
 use quorate_services::cluster::timing::TimingRestart;
 use quorate_services::cluster::view::ViewService;
-use quorate_services::cluster::{fault_check, moved, promotion, publish, reset_watch, timing, view};
+use quorate_services::cluster::{fault_check, late_writes, moved, promotion, publish, reset_watch, timing, view};
 use quorate_services::condition::LoggedProblems;
 use quorate_services::context::{LauncherCommand, RootSetup, ServerContext};
 use quorate_services::database_lock::DatabaseLock;
@@ -149,6 +149,7 @@ pub(super) fn assemble(
         unapplied_change: prepared.kept_host.map(|kept| kept.problem).or(prepared.postponed_upgrade),
         root_setup: RootSetup::at_start(&config),
         most_members: Mutex::new(most_members(remembered, prepared.epoch)),
+        founders: Mutex::new(prepared.intended.as_ref().or(remembered).and_then(|record| record.founders)),
         pending_restart: Mutex::new(reloader.pending_restart.clone()),
         config_warnings: Mutex::new(reloader.warnings.clone()),
         binary,
@@ -173,7 +174,13 @@ pub(super) fn assemble(
         certificates: certificates_seen,
     };
     let state = Arc::new(services.create()?);
-    let timing = TimingRestart { service: state.cluster.clone(), handle: handle.clone(), launch: again, until_others };
+    let timing = TimingRestart {
+        service: state.cluster.clone(),
+        handle: handle.clone(),
+        launch: again,
+        until_others,
+        is_founding: matches!(prepared.identity.beginning, StartMode::Found { .. }),
+    };
 
     let mut tasks = start_watchers(supervisor, monitor, storage_watch, event_runner);
     start_member_tasks(&mut tasks, &state, rescued, timing, snapshot_settings.clone());
@@ -200,6 +207,7 @@ pub(super) fn assemble(
         watchdog: systemd::Watchdog::from_environment(),
         was_healthy: false,
         is_ready: false,
+        awaited_founders: prepared.awaited_founders,
         starts_again: false,
         commands: commands_seen,
         command: None,
@@ -313,7 +321,7 @@ fn start_incarnation_tasks(
     is_to_compare: bool,
     undecided: Option<u64>,
 ) {
-    let cluster = state.cluster.clone();
+    let view = state.view.clone();
     let restore = state.restore.clone();
     let monitor = MonitorInputs {
         snapshots: state.snapshots.clone(),
@@ -330,7 +338,7 @@ fn start_incarnation_tasks(
         restore.wait_until_decided().await;
         // All futures run until the server stops.
         tokio::select! {
-            () = reset_watch::run(cluster, incarnation) => {}
+            () = reset_watch::run(view, incarnation) => {}
             () = Box::pin(agreement::monitor::run(monitor, again.clone())) => {}
             () = start::separate_cluster::watch(context.clone(), again.clone()) => {}
             () = start::clone_detection::watch(context, again) => {}
@@ -416,6 +424,7 @@ fn start_services(
     tasks.spawn("fault-check", fault_check::run(state.context.clone()));
     tasks.spawn("publish", publish::run(state.cluster.clone()));
 
+    tasks.spawn("late-writes", late_writes::run(state.cluster.clone(), state.snapshots.clone()));
     tasks.spawn("view", view::run(state.view.clone()));
     tasks.spawn("history", history::run(state.history.clone()));
     tasks.spawn("incidents", incidents::run(state.incidents.clone()));

@@ -127,6 +127,13 @@ async fn collect_rows(config: &Config, data: &DataDir, running: Option<&ServerSt
 
     let token = quorate_services::token::setting::check(config, data);
     found.extend(token.map(|warning| CheckRow::note("token", warning.message, warning.next)));
+
+    // A running server may have been given `cluster-init` as a flag.
+    let first = match running {
+        Some(status) => status.warnings.iter().find(|one| one.code == ErrorCode::ClusterInitUnsafe).cloned(),
+        None => quorate_services::first_server::check(config, data, config.snapshot.s3.is_on),
+    };
+    found.extend(first.map(|warning| CheckRow::note("cluster-init", warning.message, warning.next)));
     found.extend(check_encryption(config, data, running));
     found
 }

@@ -21,8 +21,8 @@ use quorate_etcd::log_line;
 use quorate_pki::{CaSource, CertificateStatus, EtcdState};
 use quorate_plan::cluster_record::DistrustCause;
 use quorate_services::agreement::failed_start::{self, FailedStartOutcome};
-use quorate_services::cluster::reset_watch;
 use quorate_services::cluster::reset_watch::IncarnationState;
+use quorate_services::cluster::{formation, reset_watch};
 use quorate_services::members::leader;
 use quorate_services::snapshots::archive;
 use quorate_services::snapshots::service::SnapshotService;
@@ -66,6 +66,8 @@ pub(crate) enum EffectOutcome {
     MemberRemoved(Box<RemovedFromCluster>),
     /// The configuration was read again for a reload.
     ConfigRead(Box<ReloadedConfig>),
+    /// The other founders have joined the new cluster, or the wait for them timed out.
+    ClusterFormed,
     /// The work has finished and has nothing to report.
     Done,
     /// The task panicked or was aborted.
@@ -143,6 +145,15 @@ impl EffectRunner {
         self.running.spawn(async move {
             tokio::join!(leader::move_before_stop(&context), reset_watch::record_quorum_before_stop(&context));
             EffectOutcome::LeadershipMoved
+        });
+    }
+
+    /// Waits until the new cluster has this many `founders`.
+    pub(crate) fn wait_for_founders(&mut self, state: &ServerState, founders: usize) {
+        let view = state.view.clone();
+        self.running.spawn(async move {
+            formation::wait(&view, founders).await;
+            EffectOutcome::ClusterFormed
         });
     }
 

@@ -155,6 +155,7 @@ fn assemble(
         unapplied_change: None,
         root_setup: watch::Sender::new(quorate_services::context::RootSetup::Done),
         most_members: Mutex::default(),
+        founders: Mutex::default(),
         pending_restart: Mutex::default(),
         config_warnings: Mutex::new(reloader.warnings.clone()),
         stopping: stopping_seen,

@@ -105,8 +105,10 @@ pub(crate) struct Launcher {
     pub(crate) authorities: Vec<Vec<u8>>,
     pub(crate) watchdog: systemd::Watchdog,
     pub(crate) was_healthy: bool,
-    /// Whether `READY=1` has been sent to systemd.
+    /// Whether etcd has been ready for clients since this start.
     pub(crate) is_ready: bool,
+    /// The number of founders that the new cluster must have before `READY=1` is sent to systemd, until it has them.
+    pub(crate) awaited_founders: Option<usize>,
     /// Whether the server will start again after this shutdown, for example to rejoin the cluster or to restore a
     /// snapshot.
     pub(crate) starts_again: bool,
@@ -397,6 +399,12 @@ impl Launcher {
                 return self.start_again("this member was removed, and has to join again");
             }
             EffectOutcome::MemberRemoved(why) => return self.fail((*why).into()),
+            EffectOutcome::ClusterFormed => {
+                self.awaited_founders = None;
+                if !self.stop.has_begun() {
+                    systemd::ready(&self.ready_status_line());
+                }
+            }
             EffectOutcome::ConfigRead(read) => self.on_config_read(*read),
             EffectOutcome::Lost(why) => return self.fail(system_error("run a background thread")(why).into()),
             EffectOutcome::Done => {}
@@ -407,7 +415,7 @@ impl Launcher {
     /// Begins to reload the configuration.
     pub(crate) fn reload(&mut self) {
         tracing::info!("reloading the configuration");
-        if self.is_ready {
+        if self.has_reported_readiness() {
             systemd::reloading();
         }
         self.effects.read_config(self.reloader.blocking_reader());
@@ -440,7 +448,7 @@ impl Launcher {
         let Some(outcome) = self.reloaded.take() else { return };
         tracing::info!(event = "reload-ended", "{outcome}");
         // A reload must not send the first `READY=1`.
-        if self.is_ready {
+        if self.has_reported_readiness() {
             let line = self.ready_status_line();
             systemd::ready(&format!("{line}; {outcome}"));
         }
@@ -563,9 +571,18 @@ impl Launcher {
             took_ms = status.ready_after.unwrap_or_default().as_millis(),
             "etcd is ready; clients connect to {client_urls}"
         );
-        systemd::ready(&self.ready_status_line());
+
+        if self.awaited_founders.is_some() {
+            systemd::status(&self.ready_status_line());
+        } else {
+            systemd::ready(&self.ready_status_line());
+        }
+
         if !self.is_ready {
             self.is_ready = true;
+            if let Some(founders) = self.awaited_founders {
+                self.effects.wait_for_founders(&self.state, founders);
+            }
             self.effects.record_address(&self.config);
             let keep = self.state.context.config.etcd_old_retention;
             self.effects.clean_up_when_recorded(&self.state.context.data, keep);
@@ -601,8 +618,14 @@ impl Launcher {
         }
     }
 
+    /// Checks whether `READY=1` has been sent to systemd.
+    const fn has_reported_readiness(&self) -> bool {
+        self.is_ready && self.awaited_founders.is_none()
+    }
+
     fn ready_status_line(&self) -> String {
-        format!("etcd {} is ready at {}", self.state.context.binary.version, self.client_urls())
+        let waiting = if self.awaited_founders.is_some() { "; waiting for the other founders to join" } else { "" };
+        format!("etcd {} is ready at {}{waiting}", self.state.context.binary.version, self.client_urls())
     }
 
     /// Returns the comma-separated client URLs of this server and the other voters.

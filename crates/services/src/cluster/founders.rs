@@ -4,17 +4,26 @@
 //! before it is acknowledged, so it survives a crash. The rules are in `quorate_plan::founding`.
 
 use std::io::ErrorKind;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
+use quorate_api::client::{RemoteConnection, with_timeout};
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::PRIVATE_FILE_MODE;
-use quorate_base::error::{AppError, diagnostic, system_error};
+use quorate_base::error::{AppError, ErrorReport, diagnostic, system_error};
+use quorate_base::job::blocking;
 use quorate_base::text::json_file;
 use quorate_base::{durable, faults, host, shell};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_plan::founding::{FounderGrant, FounderState, GrantAnswer, GrantRequest};
+
+/// How long a proposer may take to respond on one of its ports. The proposer waits ten seconds for its grant.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+/// A proposer names its entry in `server`, its control URL and its peer URL.
+const MAX_PROBED_URLS: usize = 3;
 
 /// The stored grant cannot be read, so this server cannot tell which proposers it must reject.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +38,23 @@ diagnostic! { GrantUnreadable {
          {0}.bad. Then start the server again", shell::quote_path(path)),
 }}
 
+/// This founder could not join a cluster that the proposer creates.
+#[derive(Debug, thiserror::Error)]
+#[error("{node} cannot reach the founder that would create the cluster at {url}: {why}")]
+struct ProposerUnreachable {
+    node: String,
+    url: ServerUrl,
+    why: String,
+}
+
+diagnostic! { ProposerUnreachable {
+    Self { url, .. } => PeerUnreachable(
+        "open port {} between all servers in their firewalls, and check node-ip on each of them. The cluster then forms \
+         by itself",
+        url.port
+    ),
+}}
+
 /// Answers grant requests from other founders, and stores this server's grant durably.
 #[derive(Debug)]
 pub struct FounderService {
@@ -37,6 +63,9 @@ pub struct FounderService {
     /// Set once this server has found that a new cluster would not hide any backups. The value is true if that requires
     /// restoring a backup.
     restores: OnceLock<bool>,
+    node: String,
+    /// Why the last proposer did not get this founder's grant, if it could not be reached.
+    unreachable: Mutex<Option<ErrorReport>>,
 }
 
 /// Reads this server's stored grant, if there is one.
@@ -63,11 +92,17 @@ impl FounderService {
         let grant = read_stored_grant(data)?;
         let mut list = config.servers.clone();
         list.sort();
-        Ok(Self {
+        Ok(Self::new(config, data, FounderState { own, list, has_cluster, grant }))
+    }
+
+    fn new(config: &Config, data: &DataDir, state: FounderState<ServerUrl>) -> Self {
+        Self {
             data: data.clone(),
-            state: Mutex::new(FounderState { own, list, has_cluster, grant }),
+            state: Mutex::new(state),
             restores: OnceLock::new(),
-        })
+            node: config.node_name.clone(),
+            unreachable: Mutex::default(),
+        }
     }
 
     /// Creates the service for a server that has lost its data and is rejoining its cluster. It rejects all grant
@@ -76,7 +111,7 @@ impl FounderService {
     pub fn for_rejoining_server(config: &Config, data: &DataDir) -> Self {
         let own = config.control_url();
         let state = FounderState { own, list: config.servers.clone(), has_cluster: true, grant: None };
-        Self { data: data.clone(), state: Mutex::new(state), restores: OnceLock::new() }
+        Self::new(config, data, state)
     }
 
     /// Lets this founder grant requests. Until then, it only grants those of a proposer with `--new-cluster`. If it
@@ -100,6 +135,47 @@ impl FounderService {
     #[must_use]
     pub fn state(&self) -> FounderState<ServerUrl> {
         self.state.lock().clone()
+    }
+
+    /// Returns why this founder cannot connect to the last proposer, if it cannot.
+    #[must_use]
+    pub fn unreachable_proposer(&self) -> Option<ErrorReport> {
+        self.unreachable.lock().clone()
+    }
+
+    /// Answers the request of a proposer on another server.
+    ///
+    /// # Errors
+    /// Fails if the proposer would get the grant, but cannot be reached on one of its ports.
+    pub async fn answer_remote(
+        self: Arc<Self>,
+        request: GrantRequest<ServerUrl>,
+    ) -> Result<GrantAnswer<ServerUrl>, AppError> {
+        if let Some(ports) = &request.ports
+            && self.state().answer(&request) == GrantAnswer::Granted
+        {
+            let probes = ports.urls.iter().take(MAX_PROBED_URLS).map(|url| self.probe(url, &ports.instance));
+            let failure = join_all(probes).await.into_iter().find_map(Result::err).map(|error| ErrorReport::of(&error));
+            self.unreachable.lock().clone_from(&failure);
+            if let Some(failure) = failure {
+                return Err(failure.into());
+            }
+        }
+
+        blocking(move || self.answer(&request)).await?
+    }
+
+    /// Checks that `url` leads to the process with the ID `instance`.
+    async fn probe(&self, url: &ServerUrl, instance: &str) -> Result<(), ProposerUnreachable> {
+        let why = match with_timeout(PROBE_TIMEOUT, url, RemoteConnection::identify(url)).await {
+            Ok(said) if said.instance == instance => return Ok(()),
+            Ok(_) => "a different server responded".to_owned(),
+            Err(error) => {
+                let report = ErrorReport::of(&error);
+                report.because_line().unwrap_or(report.message)
+            }
+        };
+        Err(ProposerUnreachable { node: self.node.clone(), url: url.clone(), why })
     }
 
     /// Answers a proposer's request. A grant is synced to disk before this returns, so the call blocks.

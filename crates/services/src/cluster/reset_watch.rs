@@ -15,6 +15,7 @@ use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_base::random::with_jitter;
 use quorate_base::{clock, faults, log_failure};
+use quorate_config::server_url::ServerUrl;
 use quorate_etcd::cluster::record_file;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::membership::ListedMember;
@@ -25,15 +26,13 @@ use quorate_recovery::survey::ClusterSurvey;
 use tokio::sync::watch;
 
 use crate::cluster::service::ClusterService;
+use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
 
-/// Interval between surveys while this server has a quorum.
+/// Interval between surveys while every known server is a member that is serving.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between surveys without a quorum, or while another incarnation is being served.
+/// Interval between surveys while any server is missing, because it may be serving another incarnation.
 const URGENT_SURVEY_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between surveys while servers of an earlier incarnation have not rejoined, because they may still be
-/// serving that incarnation.
-const POST_RESET_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the quorum is recorded while clients are writing. Writes that were acknowledged after the last record are
 /// detected from the WAL (see `updated_from_wal` in `quorate_plan::incarnation`).
 const QUORUM_INTERVAL: Duration = Duration::from_secs(2);
@@ -101,10 +100,10 @@ impl IncarnationState {
 }
 
 /// Records the quorum and surveys the other servers until the server stops, and publishes the result to `state`.
-pub async fn run(service: Arc<ClusterService>, state: watch::Sender<IncarnationState>) {
+pub async fn run(view: Arc<ViewService>, state: watch::Sender<IncarnationState>) {
     tokio::select! {
-        () = Box::pin(record_quorum_periodically(service.clone())) => {}
-        () = Box::pin(watch_incarnations(service, state)) => {}
+        () = Box::pin(record_quorum_periodically(view.cluster.clone())) => {}
+        () = Box::pin(watch_incarnations(&view, state)) => {}
     }
 }
 
@@ -186,28 +185,39 @@ async fn record_quorum(
     Ok(blocking(move || record_file::record_quorum(&data, &cluster_id, at, Some(applied), &later)).await??)
 }
 
-async fn watch_incarnations(service: Arc<ClusterService>, state: watch::Sender<IncarnationState>) {
+async fn watch_incarnations(view: &ViewService, state: watch::Sender<IncarnationState>) {
+    let service = &view.cluster;
     let mut health = service.context.health.clone();
-    let with_quorum = faults::tunable("QUORATE_TEST_LIVES_MS", SURVEY_INTERVAL);
+    let usual = faults::tunable("QUORATE_TEST_LIVES_MS", SURVEY_INTERVAL);
+    let mut last_logged: Option<Instant> = None;
+    let mut last_survey = clock::monotonic();
 
     loop {
         let has_quorum = health.borrow_and_update().facts().is_ok();
-        let interval = match load_cluster_record(&service).await {
-            _ if !has_quorum => URGENT_SURVEY_INTERVAL,
-            // An operator is resolving the conflict, so poll often to notice when it ends.
-            _ if state.borrow().competing_cluster().is_some() => URGENT_SURVEY_INTERVAL,
-            Some(record) if !record.former_servers.is_empty() => with_quorum.min(POST_RESET_SURVEY_INTERVAL),
-            _ => with_quorum,
-        };
+        let interval = if has_quorum { usual.min(URGENT_SURVEY_INTERVAL) } else { URGENT_SURVEY_INTERVAL };
         tokio::select! {
             () = tokio::time::sleep(with_jitter(interval)) => {}
+            () = service.callers.wait_for_new() => {}
             changed = health.wait_for(|health| health.facts().is_ok() != has_quorum) => match changed {
                 Ok(_) => continue,
                 Err(_) => return,
             },
         }
 
-        let found = survey_once(&service, has_quorum).await;
+        let has_conflict = state.borrow().competing_cluster().is_some();
+        let is_due = !has_quorum || has_conflict || last_survey.elapsed() >= usual || is_server_missing(view).await;
+        if !is_due {
+            continue;
+        }
+        last_survey = clock::monotonic();
+
+        let is_repeated = last_logged.is_some_and(|at| at.elapsed() < SURVEY_INTERVAL);
+        if !is_repeated {
+            last_logged = Some(last_survey);
+        }
+        let config = &service.context.config;
+        let survey = if is_repeated { ClusterSurvey::repeated(config) } else { ClusterSurvey::new(config) };
+        let found = survey_with(service, has_quorum, survey).await;
 
         // Another task may have asked for the data to be replaced in the meantime.
         state.send_if_modified(|state| {
@@ -220,6 +230,20 @@ async fn watch_incarnations(service: Arc<ClusterService>, state: watch::Sender<I
     }
 }
 
+/// Checks whether a server that this server knows of is not serving as a member, so that it may be serving elsewhere.
+async fn is_server_missing(view: &ViewService) -> bool {
+    let service = &view.cluster;
+    let has_silent_member = view.latest().is_some_and(|seen| seen.members().any(|member| !member.serves()));
+    if has_silent_member || !service.callers.urls().is_empty() {
+        return true;
+    }
+
+    let Some(record) = load_cluster_record(service).await else { return false };
+    // A single entry in `server` leads to the cluster that this server was meant to join.
+    let configured = service.context.config.servers.len();
+    !record.former_servers.is_empty() || (configured > 0 && record.member_count() < configured.max(2))
+}
+
 /// Loads the cluster record. Read errors are ignored here because they are reported elsewhere.
 async fn load_cluster_record(service: &ClusterService) -> Option<ClusterRecord> {
     let data = service.context.data.clone();
@@ -229,13 +253,27 @@ async fn load_cluster_record(service: &ClusterService) -> Option<ClusterRecord> 
 /// Surveys the other servers once, and returns the resulting state. `has_quorum` is true if this server currently has a
 /// quorum. Returns `Present` if the cluster record or the WAL cannot be read.
 pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> IncarnationState {
+    survey_with(service, has_quorum, ClusterSurvey::new(&service.context.config)).await
+}
+
+async fn store_rivals(service: &ClusterService, rivals: Vec<String>) {
+    let data = service.context.data.clone();
+    let store =
+        move || record_file::change(&data, |record| Ok::<_, AppError>(Some(ClusterRecord { rivals, ..record })));
+    if let Err(failure) = blocking(store).await.unwrap_or_else(|error| Err(error.into())) {
+        log_failure!(warn, failure.to_report(), "cannot record the servers of the other cluster");
+    }
+}
+
+async fn survey_with(service: &ClusterService, has_quorum: bool, mut survey: ClusterSurvey) -> IncarnationState {
     let config = &service.context.config;
     let data = &service.context.data;
     let Some(record) = load_cluster_record(service).await else { return IncarnationState::Present };
 
     let servers = survey::other_servers(config, Some(&record));
     let former = survey::former_servers(&record);
-    if servers.is_empty() && former.is_empty() {
+    let callers = service.callers.urls();
+    if servers.is_empty() && former.is_empty() && callers.is_empty() {
         return IncarnationState::Present;
     }
 
@@ -245,10 +283,34 @@ pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> Incarnat
         return IncarnationState::Present;
     }
 
-    let mut survey = ClusterSurvey::new(&service.context.config);
-    survey.query(data, &servers, &former, &SurveyRequest::of(&record.member_id, &own), |_| false).await;
+    let control_url = if has_quorum { service.control_url().map(|url| url.to_string()) } else { None };
+    let request = SurveyRequest { control_url, ..SurveyRequest::of(&record.member_id, &own) };
+    let unknown: Vec<ServerUrl> =
+        callers.iter().filter(|url| !servers.contains(url) && !former.contains(url)).cloned().collect();
+    let mut of_unknown = ClusterSurvey::repeated(config);
+    tokio::join!(
+        survey.query(data, &servers, &former, &request, |_| false),
+        of_unknown.query(data, &[], &unknown, &request, |_| false)
+    );
+
+    for url in &callers {
+        let answer = survey.answer_at(url).or(of_unknown.answer_at(url));
+        if answer.is_none_or(|answer| !answer.has_quorum || answer.cluster_id == own.cluster_id) {
+            service.callers.remove(url);
+        }
+    }
+
+    // The status advises `--rejoin`, which runs while this server is stopped.
+    let rivals: Vec<String> =
+        service.callers.urls().iter().filter(|url| unknown.contains(url)).map(ToString::to_string).collect();
+    if !rivals.is_empty() && rivals != record.rivals {
+        store_rivals(service, rivals).await;
+    }
+
+    // A server that this server does not know is reported, but never makes it give up its data.
     let answers = survey.answers();
-    let other = DivergedCluster::of(&own, &answers);
+    let mut other = DivergedCluster::of(&own, &[answers.clone(), of_unknown.answers()].concat());
+    other.lacks_quorum &= !has_quorum;
 
     if has_quorum && !other.later.is_empty() {
         // The quorum is confirmed after the other servers have answered, so it is later than their reset even if the
@@ -266,8 +328,11 @@ pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> Incarnat
         // lacked before, which must not make the data look like an old copy. The commit index stays as it was, because
         // it must not be newer than the answers.
         let Ok(now) = survey::own_member(data, &record, true).await else { return IncarnationState::Present };
-        if rejoin::decide(&LocalMemberState { last_entry: now.last_entry, ..own }, &answers) != RejoinDecision::Start {
-            return IncarnationState::Outdated;
+        match rejoin::decide(&LocalMemberState { last_entry: now.last_entry, ..own }, &answers) {
+            RejoinDecision::Start => {}
+            // etcd has begun to serve during the survey, and a serving side is never stopped for another side.
+            RejoinDecision::Conflict(_) if service.facts().is_ok() => {}
+            _ => return IncarnationState::Outdated,
         }
     }
 

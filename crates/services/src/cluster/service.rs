@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_api::client::{ClientTls, ControlCredentials, RemoteConnection, RemoteError, post_to_all};
 use quorate_api::cluster::{BootstrapResponse, ClusterInfo, ClusterMember, CopyProgress};
 use quorate_api::endpoint::Post;
@@ -18,10 +19,12 @@ use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::{CaBundle, PkiError};
 use quorate_plan::join::CommonSettings;
 use quorate_plan::membership::{ListedMember, renamed};
+use quorate_plan::restore::late_writes::LateWrite;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
+use crate::cluster::callers::SurveyCallers;
 use crate::cluster::error::ClusterError;
 use crate::context::ServerContext;
 
@@ -35,13 +38,31 @@ pub struct ClusterService {
     pub(super) joining: AtomicUsize,
     /// True if a learner was added through this server and has not been promoted yet.
     pub(super) has_learner: watch::Sender<bool>,
+    /// True while etcd runs with the settings for creating the cluster together with other founders.
+    pub(super) is_founding: AtomicBool,
+    pub(super) callers: SurveyCallers,
+    /// The newest write in the bucket that another server has made since this server lost its quorum.
+    pub(crate) late_write: Mutex<Option<LateWrite>>,
 }
 
 impl ClusterService {
     #[must_use]
     pub fn new(context: Arc<ServerContext>, is_listening: bool) -> Self {
-        let is_listening = AtomicBool::new(is_listening);
-        Self { context, is_listening, joining: AtomicUsize::new(0), has_learner: watch::Sender::new(false) }
+        Self {
+            context,
+            is_listening: AtomicBool::new(is_listening),
+            joining: AtomicUsize::new(0),
+            has_learner: watch::Sender::new(false),
+            is_founding: AtomicBool::new(false),
+            callers: SurveyCallers::default(),
+            late_write: Mutex::default(),
+        }
+    }
+
+    /// Checks whether this server has created the cluster, and has yet to restart etcd with its final settings.
+    #[must_use]
+    pub fn is_founding(&self) -> bool {
+        self.is_founding.load(Ordering::Relaxed)
     }
 
     /// Returns the URL of this server's control API, or `None` if the remote listener is not open.
@@ -117,6 +138,7 @@ impl ClusterService {
             election_ms: election,
             members: members.iter().map(member).collect(),
             db_size: u64::try_from(facts.db_size).unwrap_or(0),
+            founders: *self.context.founders.lock(),
         }
     }
 

@@ -3,8 +3,10 @@
 //! An answer states which incarnation this server is in and whether it has a quorum. This module also records resets
 //! that other servers announce. `survey_client` is the client side.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_base::datadir::{DataDir, Datastore};
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
@@ -15,6 +17,7 @@ use quorate_etcd::cluster::{record_file, removal};
 use quorate_plan::cluster_record::{ClusterRecord, MemberRemoval};
 use quorate_plan::incarnation::{AnnouncedReset, Incarnation};
 use quorate_plan::membership::member_number;
+use quorate_plan::recovered::RecoveredData;
 use quorate_plan::rejoin::{SurveyAnswer, SurveyRequest};
 use quorate_plan::reset_check;
 use quorate_plan::reset_check::AnnounceRequest;
@@ -37,14 +40,25 @@ pub struct StartingServer {
     pub node: String,
     pub data: DataDir,
     pub record: ClusterRecord,
+    /// The recovered data, if etcd has never run on it.
+    pub unserved: Mutex<Option<RecoveredData>>,
+    /// True while this server has withdrawn its claim to serve (see `quorate_plan::rejoin`).
+    pub is_waiting: AtomicBool,
 }
 
 impl StartingServer {
+    #[must_use]
+    pub fn new(node: String, data: DataDir, record: ClusterRecord) -> Self {
+        Self { node, data, record, unserved: Mutex::default(), is_waiting: AtomicBool::new(false) }
+    }
+
     /// Answers a survey from the cluster record and the WAL. The answer never reports a quorum.
     pub async fn answer(&self, request: &SurveyRequest) -> Result<SurveyAnswer, AppError> {
         let known = self.record.servers.iter().find(|server| server.member_id == request.member_id);
         // After a crash, etcd's database lacks the last writes until etcd has applied the WAL. SQLite's is complete.
         let is_sql = self.data.datastore().is_some_and(|found| !found.is_etcd());
+        let unserved = self.unserved.lock().clone();
+
         let answer = SurveyAnswer {
             node: self.node.clone(),
             member_name: self.record.member_name.clone(),
@@ -64,6 +78,11 @@ impl StartingServer {
             free: host::free_bytes(&self.data.storage()),
             maintenance_until: None,
             clock: Some(clock::unix_seconds(clock::now())),
+            members: Some(self.record.member_count()),
+            is_waiting: self.is_waiting.load(Ordering::SeqCst),
+            is_unserved: unserved.is_some(),
+            recovered: unserved.or_else(|| self.record.recovered.clone()),
+            has_other_cas: false,
             heard: None,
         };
         with_identity_of_copy(answer, &self.data, &self.record, request).await
@@ -181,6 +200,12 @@ pub async fn answer(
 
     // Prefer etcd's cluster ID, because the record is written shortly after the member first becomes healthy.
     let serves = facts.map_or_else(|| record.current_cluster_id().to_owned(), |facts| facts.cluster_id);
+    if request.cluster_id != serves
+        && let Some(caller) = request.control_url.as_ref().and_then(|url| url.parse().ok())
+    {
+        service.callers.add(caller);
+    }
+
     let answer = SurveyAnswer {
         node: service.context.config.node_name.clone(),
         member_name: view.cluster.context.member_name.clone(),
@@ -199,6 +224,11 @@ pub async fn answer(
         maintenance_until: maintenance_mode.current().await.map(|mode| mode.until),
         // The fault point lets a test imitate version 0.1.0, which does not send its clock.
         clock: faults::point("survey::clock").ok().map(|()| clock::unix_seconds(clock::now())),
+        members: Some(record.member_count()),
+        is_waiting: false,
+        is_unserved: false,
+        recovered: record.recovered.clone(),
+        has_other_cas: false,
         heard: None,
     };
     with_identity_of_copy(answer, &service.context.data, &record, request).await
@@ -236,8 +266,8 @@ mod tests {
     async fn a_server_that_joins_is_in_the_cluster_that_it_joins() {
         let dir = tempfile::tempdir().unwrap();
         let answer_of = async |record: ClusterRecord| {
-            let server = StartingServer { node: "a".into(), data: DataDir::new(dir.path()), record };
-            let request = SurveyRequest { member_id: "1".into(), cluster_id: "c1".into(), with_last_entry: false };
+            let server = StartingServer::new("a".into(), DataDir::new(dir.path()), record);
+            let request = SurveyRequest { member_id: "1".into(), cluster_id: "c1".into(), ..SurveyRequest::default() };
             server.answer(&request).await.unwrap().cluster_id
         };
         let joining = ClusterRecord { joining: Some("c2".into()), ..ClusterRecord::default() };

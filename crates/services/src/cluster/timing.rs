@@ -6,6 +6,7 @@
 //! because etcd syncs its WAL before it acknowledges a write.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_base::clock;
@@ -32,19 +33,26 @@ pub struct TimingRestart {
     pub launch: LaunchSpec,
     /// The number of other voters that triggers the restart, or `None` if no restart is needed.
     pub until_others: Option<usize>,
+    /// True if this server is creating the cluster together with other founders.
+    pub is_founding: bool,
 }
 
 /// Waits for enough other voters, and then restarts etcd once. Runs until the server stops.
 pub async fn run(timing: TimingRestart) {
     let mut health = timing.service.context.health.clone();
     let mut until_others = timing.until_others;
+    timing.service.is_founding.store(timing.is_founding && until_others.is_some(), Ordering::Relaxed);
+
     loop {
         let facts = health.borrow_and_update().facts().ok().cloned();
         if let Some(facts) =
             facts.filter(|facts| until_others.is_some_and(|count| other_voters(facts).count() >= count))
         {
             match restart(&timing, &facts).await {
-                Ok(()) => until_others = None,
+                Ok(()) => {
+                    until_others = None;
+                    timing.service.is_founding.store(false, Ordering::Relaxed);
+                }
                 Err(failure) => {
                     tracing::debug!(error = %failure.to_report(), "cannot restart etcd with the cluster timeouts yet; keeping the bootstrap settings");
                     tokio::time::sleep(RETRY_DELAY).await;

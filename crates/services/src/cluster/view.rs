@@ -169,13 +169,19 @@ impl ViewService {
             self.wait_for_view(is_fresh).await;
             while self.latest().is_some_and(|view| view.is_quorum_in_doubt()) {
                 tokio::time::sleep(REPOLL_DELAY).await;
-                let now = clock::now();
-                self.wait_for_view(|view| view.as_ref().is_none_or(|view| view.taken >= now)).await;
+                self.poll_now().await;
             }
         };
 
         // A poll can wait for a launcher, and then for a test read.
         let _ = tokio::time::timeout(2 * context.config.peer_timeout(FRESH_TIMEOUT / 2), new).await;
+        self.latest()
+    }
+
+    /// Returns the view from a poll that has ended after this call. It is `None` on a single server.
+    pub(super) async fn poll_now(&self) -> Option<Arc<ServersView>> {
+        let asked = clock::now();
+        self.wait_for_view(|view| view.as_ref().is_none_or(|view| view.taken >= asked)).await;
         self.latest()
     }
 

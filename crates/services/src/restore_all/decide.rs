@@ -235,8 +235,12 @@ impl DecisionLoop<'_> {
         let data = self.service.context.data.clone();
         let journal = blocking(move || RecoveryJournal::read(&data)).await??;
         let Some(RecoveryJournal { before: Some(before), after, .. }) = journal else { return Ok(false) };
-        let request =
-            SurveyRequest { member_id: before.member_id, cluster_id: before.cluster_id, with_last_entry: false };
+        let request = SurveyRequest {
+            member_id: before.member_id,
+            cluster_id: before.cluster_id,
+            with_last_entry: false,
+            control_url: None,
+        };
         let answers = self.service.post_to_others(&self.record.participants, endpoints::SURVEY, &request).await?;
         let mut serving = answers.values().flatten().filter(|one| one.has_quorum && one.cluster_id != after.cluster_id);
         Ok(serving.any(|answer| answer.lives.iter().any(|life| life.cluster_id == request.cluster_id)))

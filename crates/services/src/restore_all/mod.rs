@@ -45,6 +45,7 @@ use quorate_plan::revision::{RESTART_WATCHERS_WARNING, RevisionBump};
 use quorate_recovery::build::DroppedLeases;
 use quorate_recovery::drill::RestoreDrill;
 use quorate_recovery::isolated_etcd::IsolatedEtcdError;
+use quorate_recovery::late_writes::LateWriteCheck;
 use quorate_recovery::operation::RESERVED_FREE_BYTES;
 use quorate_recovery::{authentication, backup_plan, identity, revision};
 use quorate_snapshot::kubernetes;
@@ -109,6 +110,11 @@ async fn coordinate(
     let _downloads = DownloadsGuard(&state.context.data);
     state.restore.clear_progress();
 
+    // Most restores have a quorum, and need no look at the bucket.
+    let context = &state.context;
+    let look = || LateWriteCheck::start(&context.config.node_name, &context.data, &state.snapshots.settings().s3);
+    let late_writes = request.without_quorum.then(look);
+
     job.report("contacting the other servers", 0, 0);
     if let Some(operation) = &request.undo {
         shared_database::check_undo(state, operation).await?;
@@ -121,8 +127,15 @@ async fn coordinate(
         () = job.cancelled() => return Err(IsolatedEtcdError::Cancelled.into()),
     };
 
+    let watches = !request.dry_run && !request.accept_loss;
+    let late_write = match late_writes {
+        Some(check) if request.without_quorum => check.finish(watches.then_some("--accept-loss"), job).await?,
+        _ => None,
+    };
+
     let plan = Box::pin(restore_from(state, request, participants, &source, job)).await;
-    let plan = source.record_if_corrupt(&state.context.data, plan).await?;
+    let mut plan = source.record_if_corrupt(&state.context.data, plan).await?;
+    plan.notes.extend(late_write);
 
     if request.dry_run && (request.preview || request.stages_backup) {
         source.stage(&state.restore.staged);

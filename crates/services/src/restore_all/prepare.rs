@@ -174,6 +174,7 @@ async fn build(
         replaced: None,
         installed: None,
         announcement: None,
+        guards_first_start: false,
     };
 
     let prepared = operation.prepare(OperationKind::Restore, Some(path), &expected).await?;

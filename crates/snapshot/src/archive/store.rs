@@ -341,6 +341,25 @@ impl BucketArchive {
         SegmentPages { objects: self.0.bucket.stream_after(&folder, after), root: self.key(""), cold: Vec::new() }
     }
 
+    /// Returns the names on the last page of the segments of `timeline` that end at the revision `from` or later,
+    /// without checking their signatures. `on_page` is called whenever the bucket has responded.
+    pub async fn last_segment_names(
+        &self,
+        timeline: &Timeline,
+        from: i64,
+        mut on_page: impl FnMut() + Send,
+    ) -> Result<Vec<SegmentName>, S3Error> {
+        let mut last = Vec::new();
+        let mut pages = self.pages(timeline, from);
+        while let Some(page) = pages.next().await? {
+            on_page();
+            if !page.is_empty() {
+                last = page;
+            }
+        }
+        Ok(last.into_iter().map(|segment| segment.name).collect())
+    }
+
     /// Lists only the snapshots.
     pub async fn list_bases(&self, known: KnownFiles) -> Result<ArchiveListing, AppError> {
         check(self.learn_keys(self.find_snapshots().await?).await?, known).await

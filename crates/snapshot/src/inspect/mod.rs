@@ -14,6 +14,7 @@
 //! - HashKV is the CRC-32C of the string `key` and of each record in the `key` bucket, except the records that a
 //!   compaction at the compact revision removes (`server/storage/mvcc/hash.go`).
 
+pub mod digest;
 pub(super) mod key_tracking;
 pub(super) mod meta_bucket;
 mod records;

@@ -84,6 +84,30 @@ fn with_history(changes: &[(u8, bool)], marks: [Option<i64>; 2]) -> EditedDataba
     })
 }
 
+#[test]
+fn digest_only_depends_on_what_clients_can_read() {
+    let digest_of = |database: EditedDatabase| {
+        digest::content_digest(&quorate_boltdb::database::BoltDatabase::open_newest(&database.0).unwrap()).unwrap()
+    };
+    let of_history = |changes: &[(u8, bool)]| digest_of(with_history(changes, [None, None]));
+    let edited = |bucket: &str| {
+        digest_of(EditedDatabase::of(&seeds()[1], |editor| {
+            editor.bucket(bucket.as_bytes()).unwrap().insert(b"12345678".to_vec(), b"x".to_vec());
+        }))
+    };
+
+    let expected = of_history(&[(1, false), (2, false), (2, true)]);
+    assert_eq!(of_history(&[(1, false)]), expected, "a deleted key");
+    assert_ne!(of_history(&[(1, false), (2, false)]), expected, "another key");
+    assert_ne!(of_history(&[(1, false), (1, false)]), expected, "a later write");
+
+    let unchanged = digest_of(EditedDatabase::of(&seeds()[1], |_| {}));
+    assert_eq!(edited("members"), unchanged);
+    for bucket in ["lease", "authUsers", "authRoles"] {
+        assert_ne!(edited(bucket), unchanged, "{bucket}");
+    }
+}
+
 /// Each of these changes makes etcd exit, panic, or serve data that was never written.
 #[test]
 fn what_no_etcd_runs_on_is_not_good() {

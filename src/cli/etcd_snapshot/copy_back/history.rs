@@ -161,6 +161,8 @@ impl HistoryFlags {
         let config = load_config(&given, CommandAccess::Write)?;
         interrupt::listen();
         interrupt::set_message("no key was written");
+        crate::cli::split_warning::print(&crate::cli::request::local_target(&config));
+
         let dir = absolute_dir(self.dir.as_deref())?;
         let context = SnapshotContext::load(&config, &given, dir)?;
         Ok((given, context))

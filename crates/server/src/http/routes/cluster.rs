@@ -8,7 +8,6 @@ use quorate_api::cluster::{
     JoinerProbeRequest, PeerProbeRequest, ServerTime,
 };
 use quorate_base::error::{AppError, system_error};
-use quorate_base::job::blocking;
 use quorate_base::{clock, faults};
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::peer::PeerProbe;
@@ -145,7 +144,7 @@ pub async fn grant(
     State(founders): State<Arc<FounderService>>,
     JsonBody(request): JsonBody<GrantRequest<ServerUrl>>,
 ) -> JsonResponse<GrantAnswer<ServerUrl>> {
-    stream::respond(blocking(move || founders.answer(&request)).await.unwrap_or_else(|error| Err(error.into())))
+    stream::respond(founders.answer_remote(request).await)
 }
 
 /// `POST /v1/founders/grant` on a server that already has a cluster. It always responds with `has-cluster`.

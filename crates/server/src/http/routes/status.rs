@@ -202,6 +202,7 @@ pub(super) fn build_status(
             version: env!("CARGO_PKG_VERSION").into(),
             pid: std::process::id(),
             started: clock::rfc3339(state.context.started),
+            is_founding: state.cluster.is_founding(),
         },
         etcd: EtcdProcessStatus {
             state: child.state.into(),
@@ -246,7 +247,7 @@ pub(super) fn build_status(
         },
         space: state.space.own_outlook(),
         problems,
-        warnings: sample.token_warning.iter().cloned().chain(ineffective_settings(state)).collect(),
+        warnings: sample.rejoin_warnings.iter().cloned().chain(ineffective_settings(state)).collect(),
     }
 }
 

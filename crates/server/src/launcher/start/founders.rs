@@ -5,15 +5,16 @@
 //! every server beforehand, and a start that failed halfway could not be undone. With a single bootstrapping server,
 //! only its own grant on disk decides the outcome, and everything else is an ordinary join.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use quorate_api::client::{RemoteConnection, RemoteError, with_timeout};
 use quorate_api::endpoints;
 use quorate_base::backoff::Backoff;
-use quorate_base::error::{Advice, AppError, ErrorCode, ErrorReport, diagnostic, system_error};
+use quorate_base::error::{Advice, AppError, Diagnostic as _, ErrorCode, ErrorReport, diagnostic, system_error};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::secret::Secret;
@@ -22,11 +23,14 @@ use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_pki::token;
 use quorate_plan::founding;
-use quorate_plan::founding::{FoundingRole, GrantAnswer, GrantRequest, ProbedUrl, UrlResponder};
-use quorate_plan::join::final_obstacle;
+use quorate_plan::founding::{FoundingRole, GrantAnswer, GrantRequest, ProbedUrl, ProposerPorts, UrlResponder};
+use quorate_plan::join::{JoinObstacle, final_obstacle};
 use quorate_services::cluster::founders::FounderService;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use crate::launcher::start::join::classify_obstacle;
+use crate::launcher::start::remote_listener::RemoteListener;
 
 /// The delay between two rounds of requests.
 const ROUND_INTERVAL: Duration = Duration::from_millis(150);
@@ -41,6 +45,21 @@ const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 const SELF_CHECK_CONNECTIONS: usize = 8;
 /// The timeout for a server's first response, and for a DNS lookup.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a founder that has rejected the token is not sent it again, unless it restarts. A server blocks an address
+/// after ten wrong tokens in a minute.
+const REJECTED_TOKEN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The next step if another founder does not respond.
+const SILENT_FOUNDER_HINT: &str = "start the missing servers, or check why they refuse to start. If they are running, \
+    check the firewalls, and node-ip on each server. If no server has data any more, stop this server, and either \
+    restore a backup (quorate restore s3://BUCKET/FOLDER/) or start it once with --new-cluster for an empty cluster";
+/// The next step if the token is from a cluster that no founder has.
+const FOREIGN_TOKEN_HINT: &str = "start a server that belongs to that cluster. To create a new cluster instead, give \
+    each server only the token's password, which is the part after the last `:`";
+/// The next step if the founders have different tokens. Nobody knows which of them is right.
+const OTHER_TOKEN_HINT: &str =
+    "configure the same token on every server, and restart the servers on which you have changed it";
 
 /// The founders are configured with different `server` lists.
 #[derive(Debug, thiserror::Error)]
@@ -67,10 +86,19 @@ enum PeerFounderState {
     HasCluster,
     /// The server responded, but cannot prove that it has the token's CA, because it has no data either.
     WithoutCa,
+    /// The server has no cluster yet, and a different token.
+    OtherToken,
     /// The request failed.
     Silent(ErrorReport),
     /// This URL also leads to this server, at least for now.
     Here,
+}
+
+/// A process that has rejected this server's token.
+struct TokenRejection {
+    /// The random ID of its remote listener, which changes with each start.
+    instance: String,
+    at: Instant,
 }
 
 /// Finds out whether this server is a founder, and waits until that is clear. If it is, returns the URL in the `server`
@@ -176,8 +204,7 @@ async fn resolves_only_to(url: &ServerUrl, own: &[IpAddr]) -> bool {
     !is_own.is_empty() && is_own.into_iter().all(|is_own| is_own)
 }
 
-/// Negotiates with the other founders until a cluster exists or this server may bootstrap it. `instance` is the random
-/// ID of this server's remote listener.
+/// Negotiates with the other founders until a cluster exists or this server may bootstrap it.
 ///
 /// `check` finds out whether a cluster may be created, and returns true if it must be restored from a backup. Until it
 /// has passed, this server only joins a cluster that exists, or that a founder with `--new-cluster` creates.
@@ -185,7 +212,7 @@ pub(crate) async fn negotiate(
     config: &Config,
     founders: &Arc<FounderService>,
     token: &Secret,
-    instance: &str,
+    remote: Option<&RemoteListener>,
     check: impl Future<Output = Result<bool, ErrorReport>>,
 ) -> Result<FoundingOutcome, AppError> {
     let refusal = OnceLock::new();
@@ -196,10 +223,42 @@ pub(crate) async fn negotiate(
         }
         std::future::pending().await
     };
-    tokio::select! {
+
+    let mut peer_port = PeerPort { remote, serving: JoinSet::new() };
+    let outcome = tokio::select! {
         biased;
         never = checking => never,
-        outcome = Box::pin(run_rounds(config, founders, token, instance, &refusal)) => outcome,
+        outcome = Box::pin(run_rounds(config, founders, token, &mut peer_port, &refusal)) => outcome,
+    };
+
+    // Release the port for etcd or for the join.
+    peer_port.serving.shutdown().await;
+    outcome
+}
+
+/// Lets the other founders test this server's peer port before there is an etcd or a CA.
+struct PeerPort<'a> {
+    remote: Option<&'a RemoteListener>,
+    serving: JoinSet<()>,
+}
+
+impl PeerPort<'_> {
+    /// Returns the random ID of this server's remote listener.
+    fn instance(&self) -> String {
+        self.remote.map(|remote| remote.access.instance.clone()).unwrap_or_default()
+    }
+
+    /// Opens the port unless it is open, and returns the URLs to test. `own` is this server's entry in `server`.
+    async fn open(&mut self, config: &Config, own: &ServerUrl) -> Result<Option<ProposerPorts<ServerUrl>>, AppError> {
+        let Some(remote) = self.remote else { return Ok(None) };
+        if self.serving.is_empty() {
+            let bound = TcpListener::bind(SocketAddr::new(config.node_ip(), config.etcd.peer_port)).await;
+            self.serving.spawn(remote.serve_also_on(bound.map_err(system_error("listen on the peer port"))?));
+        }
+
+        let mut urls = vec![own.clone(), config.control_url(), config.advertised_url(config.etcd.peer_port)];
+        urls.dedup();
+        Ok(Some(ProposerPorts { urls, instance: self.instance() }))
     }
 }
 
@@ -208,9 +267,11 @@ async fn run_rounds(
     config: &Config,
     founders: &Arc<FounderService>,
     token: &Secret,
-    instance: &str,
+    peer_port: &mut PeerPort<'_>,
     refusal: &OnceLock<ErrorReport>,
 ) -> Result<FoundingOutcome, AppError> {
+    let instance = &peer_port.instance();
+    let mut rejections = BTreeMap::new();
     let mut all_forming_since = None;
     let own = founders.state().own;
     let others: Vec<ServerUrl> = config.servers.iter().filter(|url| **url != own).cloned().collect();
@@ -225,7 +286,7 @@ async fn run_rounds(
     loop {
         // The CA that the hash refers to only exists after the restore, so the founders agree with the password alone.
         let token = if founders.restores() { &password } else { token };
-        let seen = query_founders(&others, token, instance).await?;
+        let seen = query_founders(&others, token, instance, &mut rejections).await?;
         if seen.iter().any(|(_, seen)| matches!(seen, PeerFounderState::HasCluster)) {
             return Ok(FoundingOutcome::Join);
         }
@@ -267,8 +328,19 @@ async fn run_rounds(
 
         let mut waits_for = describe_unreachable(&seen);
         let is_silent = waits_for.is_some();
+        let mut unreachable = founders.unreachable_proposer();
         if is_due && !is_of_cluster && state.proposes(&reachable, config.new_cluster) {
-            match propose(config, founders, &attempt, &reachable, token, instance).await? {
+            let request = GrantRequest {
+                list: state.list.clone(),
+                proposer: own.clone(),
+                attempt: attempt.clone(),
+                is_override: config.new_cluster,
+                restores: founders.restores(),
+                granted_by: Vec::new(),
+                ports: peer_port.open(config, &own).await?,
+            };
+            match propose(founders, request, &reachable, token, instance).await? {
+                ProposalOutcome::Unreachable(report) => unreachable = Some(report),
                 ProposalOutcome::Accepted => return Ok(FoundingOutcome::Begin),
                 ProposalOutcome::Waiting(why) => waits_for = waits_for.or(why),
                 ProposalOutcome::HasCluster => return Ok(FoundingOutcome::Join),
@@ -281,20 +353,21 @@ async fn run_rounds(
             waits_for = Some(waits_for.map_or_else(|| what.to_owned(), |why| format!("{what}; {why}")));
         }
 
-        let why = waits_for
-            .unwrap_or_else(|| "all servers have responded, and another server is about to bootstrap it".into());
+        let unreached = unreachable.as_ref().map(|report| format!("{} (code: {})", report.message, report.code));
+        let why = match (unreached, waits_for) {
+            (Some(unreached), Some(why)) if is_silent => format!("{unreached}; {why}"),
+            (Some(why), _) | (None, Some(why)) => why,
+            (None, None) => "all servers have responded, and another server is about to bootstrap it".into(),
+        };
         if started.elapsed() >= Duration::from_secs(1) && waiting.should_log(&why) {
             let next = if is_of_cluster {
-                Some(
-                    "start a server that belongs to that cluster. To create a new cluster instead, give each server \
-                     only the token's password, which is the part after the last `:`",
-                )
+                Some(FOREIGN_TOKEN_HINT)
+            } else if seen.iter().any(|(_, seen)| matches!(seen, PeerFounderState::OtherToken)) {
+                Some(OTHER_TOKEN_HINT)
+            } else if let Some(report) = &unreachable {
+                report.next.as_deref()
             } else {
-                is_silent.then_some(
-                    "start the missing servers, or check why they refuse to start. If they are running, check node-ip on \
-                     each of them. If no server has data any more, stop this server, and either restore a backup \
-                     (quorate restore s3://BUCKET/FOLDER/) or start it once with --new-cluster for an empty cluster",
-                )
+                is_silent.then_some(SILENT_FOUNDER_HINT)
             };
             tracing::info!(event = "founders-waiting", next, "waiting to bootstrap the cluster: {why}");
             systemd::waiting_for(&format!("waiting to bootstrap the cluster: {why}"), next);
@@ -314,11 +387,13 @@ fn describe_unreachable(seen: &[(ServerUrl, PeerFounderState)]) -> Option<String
             PeerFounderState::Here => {
                 Some(format!("{url} (it also points to this server, but must point only to another server)"))
             }
-            PeerFounderState::Forming | PeerFounderState::HasCluster | PeerFounderState::WithoutCa => None,
+            _ => None,
         })
         .collect();
     let empty = seen.iter().filter(|(_, seen)| matches!(seen, PeerFounderState::WithoutCa));
     let mut parts: Vec<String> = empty.map(|(url, _)| format!("{url} has no data either")).collect();
+    let rejecting = seen.iter().filter(|(_, seen)| matches!(seen, PeerFounderState::OtherToken));
+    parts.extend(rejecting.map(|(url, _)| format!("{url} has a different token")));
     parts.extend((!silent.is_empty()).then(|| format!("no usable response from {}", silent.join(", "))));
     (!parts.is_empty()).then(|| parts.join("; "))
 }
@@ -329,79 +404,94 @@ async fn query_founders(
     others: &[ServerUrl],
     token: &Secret,
     instance: &str,
+    rejections: &mut BTreeMap<ServerUrl, TokenRejection>,
 ) -> Result<Vec<(ServerUrl, PeerFounderState)>, AppError> {
-    let asked = others.iter().map(|url| async move {
-        let opened = RemoteConnection::open_unless_self(url, token, instance).await;
-        (url.clone(), opened.map(|connection| connection.challenge.clone()))
-    });
+    let asked = others.iter().map(|url| query_founder(url, token, instance, rejections.remove(url)));
+    let answers = join_all(asked).await;
 
     let mut seen = Vec::new();
     let mut obstacles = Vec::new();
     let mut failures = Vec::new();
-    for (url, answer) in join_all(asked).await {
-        seen.push(match answer {
-            Err(RemoteError::Itself { .. }) => (url, PeerFounderState::Here),
-            Ok(Some(said)) if !said.cluster_id.is_empty() => (url, PeerFounderState::HasCluster),
-            Ok(_) => (url, PeerFounderState::Forming),
-            Err(error) => {
-                let report = ErrorReport::of(&error);
-                obstacles.push(classify_obstacle(&error));
-                failures.push(error);
-                let has_no_ca = report.code == ErrorCode::CaMissing;
-                (url, if has_no_ca { PeerFounderState::WithoutCa } else { PeerFounderState::Silent(report) })
+    for (url, (answer, rejection)) in others.iter().zip(answers) {
+        rejections.extend(rejection.map(|rejection| (url.clone(), rejection)));
+        let state = answer.unwrap_or_else(|error| {
+            let report = ErrorReport::of(&error);
+            obstacles.push(classify_obstacle(&error));
+            failures.push(error);
+            if report.code == ErrorCode::CaMissing {
+                PeerFounderState::WithoutCa
+            } else {
+                PeerFounderState::Silent(report)
             }
         });
+        seen.push((url.clone(), state));
+    }
+    if seen.iter().any(|(_, seen)| matches!(seen, PeerFounderState::OtherToken)) {
+        obstacles.push(JoinObstacle::Passing);
     }
 
     match final_obstacle(&obstacles) {
         Some(last) if !seen.iter().any(|(_, seen)| matches!(seen, PeerFounderState::HasCluster)) => {
-            Err(founding_failure(failures.swap_remove(last)))
+            Err(failures.swap_remove(last).into())
         }
         _ => Ok(seen),
     }
 }
 
-/// Converts the error that ends the negotiation. A server that rejects the token may have no cluster either, in which
-/// case its own token may be the wrong one.
-fn founding_failure(error: RemoteError) -> AppError {
-    let report = ErrorReport::of(&error);
-    match &report.next {
-        Some(next) if report.code == ErrorCode::WrongToken => {
-            let next = format!(
-                "if the cluster has not formed yet, configure the same token on every server, and restart them all. \
-                 Otherwise, {next}"
-            );
-            report.with_next(next).into()
+/// Queries one founder, and returns its state and its last `rejection` of the token.
+///
+/// A founder without a cluster may have the wrong token itself, so its rejection does not end the start. The token is
+/// only proved again once that founder has restarted or has a cluster, so that it does not block this address.
+async fn query_founder(
+    url: &ServerUrl,
+    token: &Secret,
+    instance: &str,
+    rejection: Option<TokenRejection>,
+) -> (Result<PeerFounderState, RemoteError>, Option<TokenRejection>) {
+    let before = match RemoteConnection::identify(url).await {
+        Ok(said) => said,
+        Err(error) => return (Err(error), rejection),
+    };
+    let still_rejects = |last: &TokenRejection| {
+        last.instance == before.instance && before.cluster_id.is_empty() && last.at.elapsed() < REJECTED_TOKEN_INTERVAL
+    };
+    if rejection.as_ref().is_some_and(still_rejects) {
+        return (Ok(PeerFounderState::OtherToken), rejection);
+    }
+
+    match RemoteConnection::open_unless_self(url, token, instance).await {
+        Ok(connection) => {
+            let has_cluster = connection.challenge.as_ref().is_some_and(|said| !said.cluster_id.is_empty());
+            (Ok(if has_cluster { PeerFounderState::HasCluster } else { PeerFounderState::Forming }), None)
         }
-        _ => error.into(),
+        Err(RemoteError::Itself { .. }) => (Ok(PeerFounderState::Here), None),
+        Err(error) if error.code() == ErrorCode::WrongToken && before.cluster_id.is_empty() => {
+            let rejection = TokenRejection { instance: before.instance, at: clock::monotonic() };
+            (Ok(PeerFounderState::OtherToken), Some(rejection))
+        }
+        Err(error) => (Err(error), None),
     }
 }
 
 enum ProposalOutcome {
     Accepted,
     HasCluster,
+    /// Another founder cannot connect to this server.
+    Unreachable(ErrorReport),
     Waiting(Option<String>),
 }
 
 /// Asks each founder in the list for its grant, and records the bootstrap if enough of them agree.
 async fn propose(
-    config: &Config,
     founders: &Arc<FounderService>,
-    attempt: &str,
+    mut request: GrantRequest<ServerUrl>,
     reachable: &[ServerUrl],
     token: &Secret,
     instance: &str,
 ) -> Result<ProposalOutcome, AppError> {
     let state = founders.state();
     let mut absent = None;
-    let mut request = GrantRequest {
-        list: state.list.clone(),
-        proposer: state.own.clone(),
-        attempt: attempt.to_owned(),
-        is_override: config.new_cluster,
-        restores: founders.restores(),
-        granted_by: Vec::new(),
-    };
+    let mut unreachable = BTreeMap::new();
 
     for url in &state.list {
         let answer = if *url == state.own {
@@ -417,6 +507,10 @@ async fn propose(
                         "{url} is not participating yet, because it has only just started or has a different `server` \
                          list"
                     ));
+                    continue;
+                }
+                Err(RemoteError::Refused { report, .. }) if report.code == ErrorCode::PeerUnreachable => {
+                    unreachable.insert(url, *report);
                     continue;
                 }
                 // A URL that leads back to this server does not count as a grant.
@@ -447,7 +541,7 @@ async fn propose(
 
     // Ask again the founders that had granted to another proposer, which may have given its own grant to this server in
     // the meantime.
-    for url in state.list.iter().filter(|url| reachable.contains(url)) {
+    for url in state.list.iter().filter(|url| reachable.contains(url) && !unreachable.contains_key(url)) {
         if !request.granted_by.contains(url)
             && let Ok(GrantAnswer::Granted) = request_grant(url, &request, token, instance).await
         {
@@ -456,10 +550,10 @@ async fn propose(
     }
 
     let shared = founders.clone();
-    let attempt = attempt.to_owned();
-    let granted_by = request.granted_by.clone();
-    let has_begun = blocking(move || shared.commit_to_bootstrap(&attempt, &granted_by)).await??;
-    Ok(if has_begun { ProposalOutcome::Accepted } else { ProposalOutcome::Waiting(absent) })
+    if blocking(move || shared.commit_to_bootstrap(&request.attempt, &request.granted_by)).await?? {
+        return Ok(ProposalOutcome::Accepted);
+    }
+    Ok(unreachable.into_values().next().map_or(ProposalOutcome::Waiting(absent), ProposalOutcome::Unreachable))
 }
 
 async fn request_grant(

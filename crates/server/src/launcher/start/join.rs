@@ -181,10 +181,12 @@ impl Joiner<'_> {
                     let now = clock::monotonic();
                     let since = refused.filter(|(last, _)| *last == code).map_or(now, |(_, since)| since);
                     refused = Some((code, since));
+
+                    // The operator may stop this server during the wait, and point it to another cluster.
+                    if let Some(before) = before.take() {
+                        self.remove_created_files(before);
+                    }
                     if is_final(code, now.duration_since(since)) {
-                        if let Some(before) = before {
-                            self.remove_created_files(before);
-                        }
                         return Err(failure);
                     }
                     RetryReason::of(failure.to_report())
@@ -192,7 +194,8 @@ impl Joiner<'_> {
             };
 
             let hint = why.hint(self.returns.then_some(&restore));
-            report_waiting(&mut waiting, &format!("waiting to join: {}", why.why), hint.as_deref());
+            let code = refused.map(|(code, _)| format!(" (code: {code})")).unwrap_or_default();
+            report_waiting(&mut waiting, &format!("waiting to join: {}{code}", why.why), hint.as_deref());
             backoff.wait().await;
         }
     }
@@ -424,6 +427,7 @@ impl Joiner<'_> {
             etcd_version: Some(self.etcd.version),
             joining: Some(info.cluster_id.clone()),
             lives: info.lives.clone(),
+            founders: info.founders,
             ..ClusterRecord::default()
         }
     }

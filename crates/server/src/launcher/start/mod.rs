@@ -53,7 +53,7 @@ use quorate_base::durable::{DirError, PRIVATE_FILE_MODE};
 use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::job::blocking;
 use quorate_base::version::EtcdVersion;
-use quorate_base::{clock, durable, log_failure};
+use quorate_base::{clock, durable, log_failure, systemd};
 use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary;
@@ -113,6 +113,8 @@ pub(crate) struct PreparedStart {
     pub(crate) opens_remote_later: bool,
     /// The number of bytes to copy, if this server is joining a cluster.
     pub(crate) copy: Option<u64>,
+    /// The number of founders that systemd's start job waits for, if this start creates the cluster.
+    pub(crate) awaited_founders: Option<usize>,
     /// The size in bytes of restored data that the servers have not yet committed or rolled back, if there is any.
     pub(crate) undecided: Option<u64>,
     /// Set if other servers are serving a different incarnation of the cluster.
@@ -240,6 +242,7 @@ pub(crate) async fn prepare(
         opens_remote_later: need == RemotePortNeed::Wanted && begun.remote.is_none(),
         remote: begun.remote,
         copy: begun.copy,
+        awaited_founders: begun.founders.filter(|count| *count > 1 && systemd::is_service()),
         undecided: undecided.map(|journal| journal.expected.map_or(0, |data| data.size)),
         other_life: settled.other_life,
         kept_host,

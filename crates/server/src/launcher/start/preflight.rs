@@ -155,6 +155,7 @@ pub(in crate::launcher) async fn check_data(config: &Config, data: &DataDir) -> 
     if is_restore_unfinished(data)? {
         return notice("this server will first finish or roll back a reset or restore");
     }
+    quorate_recovery::unserved::check_not_blocked(config)?;
     if datastore.is_shared() {
         let what = "this server has no local copy, so its start depends on the shared database";
         return if state == DataState::Present { Ok(None) } else { notice(what) };

@@ -3,12 +3,14 @@
 //! `quorate_plan::rejoin` makes the decision, and this module carries it out. Outdated data is moved aside.
 //! Startup then continues as if the server had no data, so it rejoins as a new member.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_base::datadir::DataDir;
 use quorate_base::datastore_endpoint::EtcdUrl;
-use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ErrorReport, verbatim};
+use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, ErrorCode, ErrorReport, verbatim};
 use quorate_base::job::blocking;
 use quorate_base::log_throttle::LogThrottle;
 use quorate_base::text::escape_control;
@@ -18,7 +20,8 @@ use quorate_config::server_url::ServerUrl;
 use quorate_etcd::cluster::record_file;
 use quorate_pki::token_holder::TokenHolder;
 use quorate_plan::cluster_record::{ClusterRecord, DistrustCause};
-use quorate_plan::command::advise;
+use quorate_plan::command::{advise, listed};
+use quorate_plan::recovered::{PreviousCluster, RecoveredData, StartBlocked};
 use quorate_plan::rejoin;
 use quorate_plan::rejoin::{
     DivergedCluster, LocalMemberState, RejoinDecision, ReplaceReason, SurveyAnswer, SurveyHistory, SurveyRequest,
@@ -28,8 +31,8 @@ use quorate_plan::restore::RetiredReason;
 use quorate_plan::start::DataState;
 use quorate_recovery::rejoin::{ClusterConflict, JoinTarget, count_writes_after, record_or_wal_identity, retire_data};
 use quorate_recovery::retired::MissingWrites;
-use quorate_recovery::survey;
 use quorate_recovery::survey::ClusterSurvey;
+use quorate_recovery::{first_start, survey, unserved};
 use quorate_services::cluster::survey::StartingServer;
 
 use crate::http::remote::ServerTls;
@@ -40,6 +43,8 @@ use crate::launcher::start::{ports, removed};
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between two surveys of servers that may be starting right now.
 const STARTING_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a wait for another starting server is not reported.
+const QUIET_RIVAL_PERIOD: Duration = Duration::from_secs(2);
 
 /// The inputs for checking this server's data against the other servers.
 struct RejoinCheck<'a> {
@@ -51,6 +56,8 @@ struct RejoinCheck<'a> {
     servers: Vec<ServerUrl>,
     /// The servers from before the last reset or restore. They are surveyed, but not waited for.
     former: Vec<ServerUrl>,
+    /// What this server tells the servers that survey it.
+    responder: Arc<StartingServer>,
 }
 
 /// The outcome of checking this server's data against the other servers.
@@ -79,27 +86,49 @@ pub(in crate::launcher) async fn reconcile_data(
     state: DataState,
     record: Option<&ClusterRecord>,
 ) -> Result<RejoinOutcome, AppError> {
-    let is_wanted = matches!(state, DataState::Present | DataState::MissingWal) && !config.new_cluster;
+    // Neither a flag nor a shorter `server` option gets a recovered server past the check of its first start.
+    let unserved = if state == DataState::Present {
+        let data = data.clone();
+        blocking(move || unserved::load(&data)).await?
+    } else {
+        None
+    };
+    let is_wanted =
+        unserved.is_some() || (matches!(state, DataState::Present | DataState::MissingWal) && !config.new_cluster);
+
     // The host of a member that has not been adopted has no launcher to wait for.
     let unmanaged = record.into_iter().flat_map(ClusterRecord::unmanaged_servers).flat_map(|server| &server.peer_urls);
     let hosts: Vec<String> = unmanaged.filter_map(|url| Some(EtcdUrl::parse(url, true).ok()?.host)).collect();
     let (mut former, servers): (Vec<_>, Vec<_>) =
         survey::other_servers(config, record).into_iter().partition(|url| hosts.contains(&url.host));
     former.extend(record.map(survey::former_servers).unwrap_or_default());
-    let expects_others = record.is_some_and(|record| record.expects_others);
+
+    // A recovered server must answer the servers that know it, even if it knows none of them.
+    let expects_others = record.is_some_and(|record| record.expects_others)
+        || unserved.is_some_and(|recovered| config.is_remote_configured || recovered.blocked_by.is_some());
     if !is_wanted || (servers.is_empty() && former.is_empty() && !expects_others) {
         return Ok(RejoinOutcome::default());
     }
     let Some(record) = record_or_wal_identity(data, record).await? else { return Ok(RejoinOutcome::default()) };
-    let settling = RejoinCheck { config, data, record: &record, state, servers, former };
+    let responder = Arc::new(StartingServer::new(config.node_name.clone(), data.clone(), record.clone()));
+    let settling = RejoinCheck { config, data, record: &record, state, servers, former, responder };
     let remote = settling.start_survey_listener();
     Ok(RejoinOutcome { remote, ..settling.run().await? })
 }
 
 impl RejoinCheck<'_> {
-    async fn query_servers(&self, survey: &mut ClusterSurvey, own: &LocalMemberState) {
+    /// `rejecting` collects the servers that have rejected the token.
+    async fn query_servers(
+        &self,
+        survey: &mut ClusterSurvey,
+        own: &LocalMemberState,
+        rejecting: &mut BTreeSet<ServerUrl>,
+    ) {
         let request = SurveyRequest::of(&self.record.member_id, own);
         survey.query(self.data, &self.servers, &self.former, &request, |answer| rejoin::is_decisive(own, answer)).await;
+        if own.unserved.is_some() {
+            survey.query_with_token(self.config, &request, rejecting).await;
+        }
     }
 
     /// Starts the remote listener, so that servers that are starting at the same time can survey this server. Problems
@@ -108,10 +137,7 @@ impl RejoinCheck<'_> {
         let port = ports::bind_remote(self.config).ok()?;
         let token = TokenHolder::new(quorate_pki::token::load(self.data).ok()?).ok()?;
         let remote = RemoteListener::start(port, token, self.data, ServerTls::load(self.data).ok()?).ok()?;
-        let node = self.config.node_name.clone();
-        let data = self.data.clone();
-        let record = self.record.clone();
-        remote.serve_starting(&Arc::new(StartingServer { node, data, record }));
+        remote.serve_starting(&self.responder);
         Some(remote)
     }
 
@@ -119,7 +145,11 @@ impl RejoinCheck<'_> {
     async fn run(&self) -> Result<RejoinOutcome, AppError> {
         let (mut own, unusable) = self.own_member().await?;
         self.store_last_quorum(&own).await?;
+        if let Some(recovered) = &mut own.unserved {
+            self.add_digest(recovered).await?;
+        }
 
+        let mut rejecting = BTreeSet::new();
         let mut waiting = LogThrottle::default();
         let mut history = SurveyHistory::default();
         let mut survey = ClusterSurvey::new(self.config);
@@ -127,7 +157,7 @@ impl RejoinCheck<'_> {
         let timeout = own.answer_timeout(clock::unix_seconds(clock::now()));
 
         loop {
-            self.query_servers(&mut survey, &own).await;
+            self.query_servers(&mut survey, &own, &mut rejecting).await;
             let answers = survey.answers();
             if let Some(newer) = survey.newer_cas.take()
                 && answers.is_empty()
@@ -137,6 +167,15 @@ impl RejoinCheck<'_> {
 
             let is_decided = answers.iter().any(|answer| rejoin::is_decisive(&own, answer));
             let decision = history.decide(&own, &answers, unusable.is_none(), begun.elapsed());
+
+            // Another server may have relied on this server's wait while the answers were being collected.
+            let keeps_claim = decision.keeps_claim() && unusable.is_none();
+            let was_waiting = self.responder.is_waiting.swap(!keeps_claim, Ordering::SeqCst);
+            if keeps_claim && was_waiting {
+                survey = ClusterSurvey::repeated(self.config);
+                continue;
+            }
+
             let (why, next) = match (decision, unusable.as_deref()) {
                 (RejoinDecision::Start, None)
                     if is_decided || !survey.is_missing_any(&self.servers) || begun.elapsed() >= timeout =>
@@ -168,15 +207,58 @@ impl RejoinCheck<'_> {
                     let invocation = self.config.invocation.clone();
                     return Err(ClusterConflict::Separate { own: own.cluster_id, other, invocation }.into());
                 }
-                (RejoinDecision::Wait(reason), _) => self.describe_wait(&reason),
+                // Servers that start together settle this within moments.
+                (RejoinDecision::Wait(WaitReason::Rival { .. }), _) if begun.elapsed() < QUIET_RIVAL_PERIOD => {
+                    tokio::time::sleep(random::with_jitter(STARTING_RETRY_INTERVAL)).await;
+                    survey = ClusterSurvey::repeated(self.config);
+                    continue;
+                }
+                (RejoinDecision::Wait(reason), _) => {
+                    if let (WaitReason::PreviousCluster(previous), Some(recovered)) = (&reason, &mut own.unserved) {
+                        self.record_block(recovered, previous).await?;
+                    }
+                    self.describe_wait(&reason)
+                }
             };
 
-            report_wait(&why, next, &mut waiting);
+            let needs_operator = own.unserved.as_ref().is_some_and(|recovered| recovered.blocked_by.is_some());
+            report_wait(&why, next, needs_operator, &mut waiting);
             tokio::time::sleep(random::with_jitter(RETRY_INTERVAL)).await;
             // Survey all servers again, and reload the announcement in case it was withdrawn.
-            survey = ClusterSurvey::new(self.config);
+            survey = ClusterSurvey::repeated(self.config);
             own.announced = record_file::load(self.data)?.and_then(|record| record.announced);
         }
+    }
+
+    /// Calculates the checksum of the recovered data, with which other servers recognize their own data later on.
+    async fn add_digest(&self, recovered: &mut RecoveredData) -> Result<(), AppError> {
+        *self.responder.unserved.lock() = Some(recovered.clone());
+        if recovered.digest.is_some() {
+            return Ok(());
+        }
+
+        let data = self.data.clone();
+        recovered.digest = blocking(move || unserved::digest(&data)).await?;
+        self.store_recovered(recovered).await
+    }
+
+    /// Records that the previous cluster has served, so that the wait outlasts a restart of either side.
+    async fn record_block(&self, recovered: &mut RecoveredData, previous: &PreviousCluster) -> Result<(), AppError> {
+        if recovered.blocked_by.as_ref() == Some(previous) {
+            return Ok(());
+        }
+
+        recovered.blocked_by = Some(previous.clone());
+        self.store_recovered(recovered).await
+    }
+
+    async fn store_recovered(&self, recovered: &RecoveredData) -> Result<(), AppError> {
+        let data = self.data.clone();
+        let stored = recovered.clone();
+        blocking(move || unserved::store(&data, stored)).await??;
+
+        *self.responder.unserved.lock() = Some(recovered.clone());
+        Ok(())
     }
 
     /// Stores the last quorum if the WAL shows a later quorum than the cluster record does. This must happen before
@@ -206,8 +288,16 @@ impl RejoinCheck<'_> {
         why: &ReplaceReason,
     ) -> Result<RejoinOutcome, AppError> {
         let answers = survey.answers();
+        if *why == ReplaceReason::SameData && answers.iter().any(|answer| answer.has_quorum && answer.has_other_cas) {
+            tracing::warn!("{}, but with other CAs, which this server takes over", describe_replace_reason(why));
+            first_start::leave_cluster(self.data)?;
+            return Ok(RejoinOutcome { is_retired: true, ..RejoinOutcome::default() });
+        }
+
         let (joining, reason) = match why {
-            ReplaceReason::LaterLife { .. } => (newest_other_cluster_id(own, &answers), RetiredReason::LaterLife),
+            ReplaceReason::LaterLife { .. } | ReplaceReason::SameData => {
+                (newest_other_cluster_id(own, &answers), RetiredReason::LaterLife)
+            }
             ReplaceReason::Removed => (None, RetiredReason::Removed),
             ReplaceReason::OldCopy { .. } => (None, RetiredReason::OldCopy),
             ReplaceReason::ClusterWentBack { .. } => (None, RetiredReason::ClusterWentBack),
@@ -312,6 +402,18 @@ impl RejoinCheck<'_> {
                     Some(advise(&text, reset.when(ActionCondition::ServersLost))),
                 )
             }
+            WaitReason::PreviousCluster(previous) => {
+                let blocked = StartBlocked { previous: previous.clone(), invocation: self.config.invocation.clone() };
+                (blocked.to_string(), Some(blocked.advice()))
+            }
+            WaitReason::Rival { nodes, .. } => {
+                let nodes = listed(&nodes.iter().map(String::as_str).collect::<Vec<_>>());
+                let next = format!(
+                    "if this lasts, check the status on {nodes}. To keep this server's data, stop quorate there, and \
+                     this server then starts"
+                );
+                (format!("{nodes} may be about to serve another version of this cluster"), Some(next.into()))
+            }
         }
     }
 
@@ -352,14 +454,17 @@ impl RejoinCheck<'_> {
 }
 
 /// Logs why this start is waiting, and reports it to systemd. `waiting` limits how often a reason is repeated.
-fn report_wait(why: &str, next: Option<Advice>, waiting: &mut LogThrottle) {
-    if waiting.should_log(why) {
-        tracing::warn!(
-            event = "rejoin-waiting",
-            next = next.as_ref().map(|next| verbatim(&next.text)),
-            "waiting to start etcd: {why}"
-        );
-        systemd::waiting_with_advice(&format!("waiting to start etcd: {why}"), next);
+fn report_wait(why: &str, next: Option<Advice>, needs_operator: bool, waiting: &mut LogThrottle) {
+    if !waiting.should_log(why) {
+        return;
+    }
+
+    let status = format!("waiting to start etcd: {why}");
+    let code = needs_operator.then_some(ErrorCode::ClusterConflict.name());
+    tracing::warn!(event = "rejoin-waiting", code, next = next.as_ref().map(|next| verbatim(&next.text)), "{status}");
+    match next {
+        Some(choices) if needs_operator => systemd::waiting_for_operator(&status, choices),
+        next => systemd::waiting_with_advice(&status, next),
     }
 }
 
@@ -385,6 +490,7 @@ fn newest_other_cluster_id<'a>(own: &LocalMemberState, answers: &'a [SurveyAnswe
 fn describe_replace_reason(why: &ReplaceReason) -> String {
     match why {
         ReplaceReason::LaterLife { .. } => "the cluster was reset or restored on another server".into(),
+        ReplaceReason::SameData => "another server was reset or restored to the same data, and is serving it".into(),
         ReplaceReason::Removed => "this server was removed from the cluster and is allowed to rejoin".into(),
         ReplaceReason::OldCopy { applied } => {
             format!(

@@ -121,6 +121,11 @@ impl RemoteListener {
         self.front.send_modify(|front| front.router = router);
     }
 
+    /// Returns a future that serves the same routes on another port, until it is dropped.
+    pub(crate) fn serve_also_on(&self, port: tokio::net::TcpListener) -> impl Future<Output = ()> + use<> {
+        remote::serve(port, self.front.subscribe())
+    }
+
     /// Replaces the listener's certificate, for example once the server has a certificate from its CA.
     pub(crate) fn set_certificate(&self, tls: ServerTls) {
         self.front.send_modify(|front| front.tls = tls);

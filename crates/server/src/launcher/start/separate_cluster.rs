@@ -41,7 +41,7 @@ const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a running server checks the servers in `server` that are not members.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a cluster of several members checks for a separate cluster, if the last check found none.
+/// How often a cluster that has all of its servers checks for a separate cluster, if the last check found none.
 const SETTLED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
@@ -323,7 +323,7 @@ pub(in crate::launcher) async fn watch(context: Arc<ServerContext>, again: watch
                 {
                     again.send_replace(IncarnationState::Outdated);
                 }
-            } else if found.is_none() && !is_alone {
+            } else if found.is_none() && !is_alone && record.member_count() >= config.servers.len() {
                 pause = SETTLED_CHECK_INTERVAL;
             }
         }

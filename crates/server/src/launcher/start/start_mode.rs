@@ -16,6 +16,7 @@ use quorate_etcd::settings::{MemberStartOptions, StartMode};
 use quorate_pki::token_holder::TokenHolder;
 use quorate_pki::{CaSource, CertificateStatus, EtcdState, PkiError, SERVER_CA, SubjectAltNames};
 use quorate_plan::cluster_record::ClusterRecord;
+use quorate_plan::founding::FounderGrant;
 use quorate_plan::history::served::ServedTimelines;
 use quorate_plan::start::{DataState, StartDecision, StartFacts, StartPlan};
 use quorate_recovery::ca_recovery::JoinError;
@@ -44,6 +45,8 @@ pub(crate) struct ResolvedStart {
     pub(crate) remote: Option<RemoteListener>,
     /// The number of bytes to copy, if this server is joining a cluster.
     pub(crate) copy: Option<u64>,
+    /// The number of founders that have agreed to create the cluster, if this server is one of them.
+    pub(crate) founders: Option<usize>,
 }
 
 /// The start plan, and the facts that are needed to carry it out.
@@ -122,6 +125,7 @@ impl StartContext<'_> {
             token,
             remote,
             copy: None,
+            founders: None,
         })
     }
 
@@ -154,6 +158,7 @@ impl StartContext<'_> {
         };
 
         // A founder starts over if the cluster that it was about to join is gone.
+        let mut agreeing = None;
         let joined = loop {
             let own = match FounderService::bootstrap_url(data)? {
                 Some(begun) if is_listed => Some(begun),
@@ -172,9 +177,12 @@ impl StartContext<'_> {
                 if let Some(remote) = &remote {
                     remote.serve_founders(&founders);
                 }
-                match Box::pin(self.agree_with_founders(&founders, &given, &instance)).await? {
+                let agreed = Box::pin(self.agree_with_founders(&founders, &given, remote.as_ref())).await?;
+                agreeing = founders.state().grant.as_ref().map(FounderGrant::needed_grants);
+                match agreed {
                     Some(StartStep::Ready(())) => {
-                        return self.bootstrap_as_founder(token, remote).await.map(StartStep::Ready);
+                        let created = self.bootstrap_as_founder(token, remote).await?;
+                        return Ok(StartStep::Ready(ResolvedStart { founders: agreeing, ..created }));
                     }
                     Some(StartStep::RestoreFirst(backup)) => return Ok(StartStep::RestoreFirst(backup)),
                     None => {}
@@ -188,7 +196,10 @@ impl StartContext<'_> {
             }
         };
 
+        // The cluster may be complete already, or have been restored from a backup.
+        let is_forming = joined.record.founders.is_some() && !returns;
         Ok(StartStep::Ready(ResolvedStart {
+            founders: if is_forming { agreeing } else { None },
             etcd: joined.etcd,
             identity: joined.identity,
             intended: Some(joined.record),
@@ -222,7 +233,7 @@ impl StartContext<'_> {
         &self,
         founders: &Arc<FounderService>,
         token: &Secret,
-        instance: &str,
+        remote: Option<&RemoteListener>,
     ) -> Result<Option<StartStep<()>>, AppError> {
         let check = Box::pin(self.check_founder());
         // Repeat the check, because the founders may have agreed on a restore that has failed since.
@@ -232,7 +243,7 @@ impl StartContext<'_> {
         let source = OnceLock::new();
         let restores =
             async { check.await.map(|found| matches!(source.get_or_init(|| found), StartStep::RestoreFirst(_))) };
-        let outcome = founders::negotiate(self.config, founders, token, instance, restores).await?;
+        let outcome = founders::negotiate(self.config, founders, token, remote, restores).await?;
         Ok(if matches!(outcome, FoundingOutcome::Begin) { source.into_inner() } else { None })
     }
 
@@ -265,11 +276,15 @@ impl StartContext<'_> {
                 is_gated: false,
                 is_compared: false,
             },
-            intended: Some(plan.pending_record(remembered.cloned(), etcd.version)),
+            intended: Some(ClusterRecord {
+                founders: Some(config.servers.len()),
+                ..plan.pending_record(remembered.cloned(), etcd.version)
+            }),
             certificates,
             token,
             remote,
             copy: None,
+            founders: None,
         })
     }
 }
