@@ -5,6 +5,7 @@
 //! heals anything, it restores a copy of the bucket, which must have what the status had promised. No step may lead a
 //! server to accuse a healthy member of having wrong data.
 
+mod careless;
 mod copies;
 mod ledger;
 mod mistakes;
@@ -67,6 +68,8 @@ scenarios! {
         "network | crash-etcd 1, recover, freeze 2, cut 3, clone 1, crash-launcher 2, recover";
     older_images_lose_nothing_that_the_bucket_has:
         "image 123, boot-image 2, recover, boot-image 123, recover, protected, wipe 123, recover";
+    careless_operator_never_gets_two_clusters:
+        "careless restore everywhere, recover, careless reset wrong-order, recover, protected, wipe 123, recover";
     hung_disk_tolerates_no_failure:
         "network | hang-disk 2, heal, spare 1, recover";
 
@@ -180,6 +183,9 @@ mod soak {
         random_with_partitions: &super::random(3);
         blocked_link_tolerates_no_failure: "network | block-link, heal, spare 1, recover, block-link, heal, spare 2, recover";
         each_disk_hangs: "network | hang-disk 1, heal, spare 2, recover, hang-disk 2, heal, spare 3, recover, hang-disk 3, heal, spare 1, recover";
+        careless_resets: "init | careless reset everywhere, recover, careless reset twice, recover, careless reset wrong-order, recover, protected, wipe 123, recover";
+        careless_restores: "init encrypt | careless restore wrong-order, recover, careless restore twice, recover, careless restore everywhere, recover, protected, wipe 123, recover";
+        careless_founders: "snapshots | careless reset everywhere, recover, careless restore twice, recover, careless restore wrong-order, recover, backup, wipe 123, recover";
         both_sides_report_a_split: "network | split 1, recover";
         crashing_servers_lead_to_the_survivor: "damage 13, start 13, recover 3";
         total_loss_after_an_undo: "backup, rollback, undo, wipe 123, recover";

@@ -81,6 +81,7 @@ impl World {
             "replaced" => self.wait_until_replaced(words.get(1).copied()),
             "heal" => self.heal(),
             "spare" => self.spare(nodes[0]),
+            "careless" => self.recover_carelessly(words[1], words[2]),
             "mistakes" => self.make_mistakes(),
             "repair" => self.undo_mistakes(nodes[0]),
             "drop-segment" => self.drop_segment(),
