@@ -399,9 +399,11 @@ impl RemoteConnection {
         }
         let mut alert = causes(&source).find_map(received_alert);
         if alert.is_none()
-            && let Ok(Ok(Some(reason))) = tokio::time::timeout(EXPLAIN_TIMEOUT, &mut self.driver).await
+            && let Ok(ended) = tokio::time::timeout(EXPLAIN_TIMEOUT, &mut self.driver).await
         {
-            alert = causes(&reason).find_map(received_alert);
+            // Another request may fail on this connection, and a finished task must not be awaited again.
+            self.driver = tokio::spawn(async { None });
+            alert = ended.ok().flatten().and_then(|reason| causes(&reason).find_map(received_alert));
         }
         match alert {
             // The server's own certificate was accepted during the handshake.
@@ -583,5 +585,10 @@ mod tests {
         let mut connection = RemoteConnection { url, sender, driver, is_known: true, challenge: None };
         let failure = connection.get(endpoints::CLUSTER).await.unwrap_err();
         assert!(matches!(failure, RemoteError::CasReplaced { .. }), "{failure:?}");
+
+        // Further requests fail too, instead of awaiting the finished task again.
+        for _ in 0..2 {
+            connection.get(endpoints::CLUSTER).await.unwrap_err();
+        }
     }
 }
