@@ -18,8 +18,8 @@ const FAULT: Duration = Duration::from_millis(3500);
 
 fn start() -> Option<Cluster> {
     let mut cluster =
-        Cluster::independent_in_network(&Etcd::usual(), 3)?.with_joiners().with(Node::reporting_incidents);
-    cluster.start_in_order();
+        Cluster::independent_in_network(&Etcd::usual(), 3)?.with_founders().with(Node::reporting_incidents);
+    cluster.start_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
     Some(cluster)
 }

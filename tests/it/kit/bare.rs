@@ -118,7 +118,9 @@ impl BareEtcd {
         });
         eventually("the member to be added", || {
             let ran = node.quorate(&["etcdctl", "--", "member", "add", name, &format!("--peer-urls={peer}")]);
-            (ran.code == Some(0)).then_some(())
+            // The new voter can cost the cluster its quorum before etcdctl has its response.
+            let is_listed = || node.access().members().is_some_and(|names| names.len() == cluster.len());
+            (ran.code == Some(0) || is_listed()).then_some(())
         });
         let urls = [format!("https://127.0.0.1:{client}"), peer];
         let mut command = member_command(etcd, name, &dir.path().join("data"), &tls, &urls, &cluster.join(","));
