@@ -72,7 +72,14 @@ pub fn waiting_with_advice(status: &str, advice: Option<Advice>) {
 
 /// Like [`waiting_with_advice`], for a wait that only the operator can end. The status line then has the advice too.
 pub fn waiting_for_operator(status: &str, advice: Advice) {
-    let line = format!("{status}. {}", capitalize(&advice.text));
+    // A line break would end the notification's value.
+    let separated = advice.text.lines().map(|line| {
+        let line = line.trim();
+        if line.ends_with(['.', ':']) { line.to_owned() } else { format!("{line} ;") }
+    });
+    let steps = separated.collect::<Vec<_>>().join(" ");
+    let line = format!("{status}. {}", capitalize(steps.trim_end_matches(" ;")));
+
     startup_status::note_with_advice(status, Some(advice));
     send(&[NotifyState::Status(&line)]);
 }

@@ -24,6 +24,9 @@ pub struct RecoveredData {
     /// True if an undo has brought the data back.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_undo: bool,
+    /// True if the operator has accepted that the previous cluster may be serving out of reach.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_bucket: bool,
     /// A checksum of the keys, leases, users and roles. It is calculated at the first start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
@@ -86,7 +89,8 @@ pub const fn ends_previous_again(is_reset: bool, is_forced: bool) -> bool {
 /// A recovered server does not start until the operator has chosen between its data and the previous cluster.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "{} served the previous data after this server was reset or restored, so starting etcd here would split the cluster",
+    "the previous cluster has served clients since this server was reset or restored. Starting etcd here would split the \
+     cluster, which runs on {}",
     self.nodes()
 )]
 pub struct StartBlocked {
@@ -125,11 +129,12 @@ impl StartBlocked {
             (self.on_each_node(stop), Some(self.on_each_node(|node| rejoin(node).and_start())))
         };
 
-        let last_step = after.as_ref().map(|after| format!(". Then run this on {nodes}: {after}")).unwrap_or_default();
+        let last_step = after.as_ref().map(|after| format!("\n      On {nodes}: {after}")).unwrap_or_default();
         let text = format!(
-            "choose which data to keep; the other data is only moved aside. To keep the data of {nodes}, run this \
-             here: {join_them}. To keep this server's data, first run this on {nodes}: {before}. Then run this \
-             here: {serve_here}{last_step}. Skip any server that is lost"
+            "choose which data to keep. The other data is only moved aside.\n    \
+             To keep the data of {nodes}, run this here:\n      {join_them}\n    \
+             To keep this server's data, run these steps in order, and skip any server that is lost:\n      \
+             On {nodes}: {before}\n      Here: {serve_here}{last_step}"
         );
         let after = after.unwrap_or_default();
         Advice::new(text, [join_them.actions, before.actions, serve_here.actions, after.actions].concat())

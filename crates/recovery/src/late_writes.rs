@@ -9,11 +9,14 @@ use futures_util::future::BoxFuture;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::AppError;
 use quorate_base::job::{JobControl, blocking};
-use quorate_base::{clock, faults};
+use quorate_base::text::escape_control;
+use quorate_base::{clock, faults, systemd};
 use quorate_config::s3::S3Config;
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::has_data;
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::incarnation::ended_last;
+use quorate_plan::recovered::PreviousCluster;
 use quorate_plan::restore::late_writes::{ClusterStillWrites, LateWrite, LostQuorum, WatchOutcome};
 use quorate_snapshot::archive::store::BucketArchive;
 use quorate_snapshot::catalog::served;
@@ -56,8 +59,7 @@ impl ClusterUploads {
             let read = blocking(move || {
                 let is_etcd = has_data(&of_data) && of_data.datastore()?.is_etcd();
                 let record = record_file::load(&of_data).ok()??;
-                let current = served::load(&of_data).current.filter(|one| one.cluster_id == record.cluster_id);
-                let timeline = current.unwrap_or_else(|| Timeline::first(&record.cluster_id));
+                let timeline = served_timeline(&of_data, &record.cluster_id);
                 let has_others = is_etcd && record.was_healthy() && record.member_count() > 1;
                 has_others.then(|| (record, timeline, database_revision(&of_data)))
             });
@@ -65,11 +67,26 @@ impl ClusterUploads {
 
             let own = survey::own_member_lenient(data, &record, true).await.ok()?;
             let time_ms = own.quorum.map_or(0, |quorum| quorum.at.saturating_mul(1000));
-            let lost = LostQuorum { node: node.to_owned(), revision, time_ms };
-
-            let bucket = timeout(LISTING_TIMEOUT, Bucket::connect(s3.target().ok()?, None)).await.ok()?.ok()?;
-            Some(Self { archive: BucketArchive(S3Store::new(bucket, data)), timeline, lost })
+            Self::connect(data, s3, timeline, LostQuorum { node: node.to_owned(), revision, time_ms }).await
         })
+    }
+
+    /// Returns the backups of the cluster that a recovery has made this server leave, if it had that cluster's data.
+    async fn of_previous_cluster(node: &str, data: &DataDir, s3: &S3Config) -> Option<Self> {
+        let of_data = data.clone();
+        let read = blocking(move || {
+            let record = record_file::load(&of_data).ok()??;
+            let previous = ended_last(&record.lives).last()?;
+            let time_ms = record.recovered.as_ref()?.time.saturating_mul(1000);
+            Some((served_timeline(&of_data, &previous.cluster_id), previous.ended_revision?, time_ms))
+        });
+        let (timeline, revision, time_ms) = read.await.ok()??;
+        Self::connect(data, s3, timeline, LostQuorum { node: node.to_owned(), revision, time_ms }).await
+    }
+
+    async fn connect(data: &DataDir, s3: &S3Config, timeline: Timeline, lost: LostQuorum) -> Option<Self> {
+        let bucket = timeout(LISTING_TIMEOUT, Bucket::connect(s3.target().ok()?, None)).await.ok()?.ok()?;
+        Some(Self { archive: BucketArchive(S3Store::new(bucket, data)), timeline, lost })
     }
 
     /// Returns the newest write that the cluster has made without this server. `known` is an earlier result, and
@@ -131,6 +148,12 @@ impl ClusterUploads {
     }
 }
 
+/// Returns the timeline on which this server has served the cluster `cluster_id`. This blocks.
+fn served_timeline(data: &DataDir, cluster_id: &str) -> Timeline {
+    let current = served::load(data).current.filter(|timeline| timeline.cluster_id == cluster_id);
+    current.unwrap_or_else(|| Timeline::first(cluster_id))
+}
+
 /// A look at the bucket that runs beside a recovery's other checks. Dropping it ends the look.
 #[derive(Debug)]
 pub struct LateWriteCheck {
@@ -140,20 +163,54 @@ pub struct LateWriteCheck {
 }
 
 impl LateWriteCheck {
+    /// Looks for the writes that the cluster has made since this server lost its quorum.
     #[must_use]
     pub fn start(node: &str, data: &DataDir, s3: &S3Config) -> Self {
-        let node = node.to_owned();
-        let data = data.clone();
-        let s3 = s3.clone();
-        let (responded, has_responded) = watch::channel(false);
+        let (node, data, s3) = (node.to_owned(), data.clone(), s3.clone());
+        Self::spawn(async move { ClusterUploads::open(&node, &data, &s3).await })
+    }
 
+    /// Looks for the writes that the previous cluster has made since this server was recovered.
+    #[must_use]
+    pub fn start_after_recovery(node: &str, data: &DataDir, s3: &S3Config) -> Self {
+        let (node, data, s3) = (node.to_owned(), data.clone(), s3.clone());
+        Self::spawn(async move { Box::pin(ClusterUploads::of_previous_cluster(&node, &data, &s3)).await })
+    }
+
+    fn spawn(opening: impl Future<Output = Option<ClusterUploads>> + Send + 'static) -> Self {
+        let (responded, has_responded) = watch::channel(false);
         let mut looking = JoinSet::new();
         looking.spawn(async move {
-            let uploads = ClusterUploads::open(&node, &data, &s3).await?;
+            let uploads = opening.await?;
             let newest = uploads.newest(None, || _ = responded.send_replace(true)).await?;
             Some((uploads, newest))
         });
         Self { looking, has_responded, begun: Instant::now() }
+    }
+
+    /// Returns the newest late write, unless there is none or the bucket has not responded in time.
+    async fn newest(&mut self) -> Option<(ClusterUploads, LateWrite)> {
+        let responded = self.has_responded.wait_for(|has_responded| *has_responded);
+        timeout_at(self.begun + FIRST_RESPONSE_TIMEOUT, responded).await.ok()?.ok()?;
+        self.looking.join_next().await?.ok()?
+    }
+
+    /// Returns the cluster whose writes the bucket is gaining right now, if it is.
+    #[must_use]
+    pub fn writing_cluster(mut self) -> BoxFuture<'static, Option<PreviousCluster>> {
+        Box::pin(async move {
+            let (uploads, newest) = self.newest().await?;
+            if !newest.is_worth_watching(clock::unix_millis(clock::now())) {
+                return None;
+            }
+
+            let status = "the previous cluster has archived writes since the recovery; watching the bucket for more";
+            tracing::warn!(event = "rejoin-waiting", "waiting to start etcd: {status}");
+            systemd::waiting_for(&format!("waiting to start etcd: {status}"), None);
+
+            let node = escape_control(uploads.watch(&newest).await.writer()?);
+            Some(PreviousCluster { cluster_id: uploads.timeline.cluster_id, nodes: vec![node] })
+        })
     }
 
     /// Returns the note for the plan, if the cluster has written without this server.
@@ -166,14 +223,11 @@ impl LateWriteCheck {
         job: &'a JobControl,
     ) -> BoxFuture<'a, Result<Option<String>, AppError>> {
         let checking = async move {
-            let responded = self.has_responded.wait_for(|has_responded| *has_responded);
-            if !timeout_at(self.begun + FIRST_RESPONSE_TIMEOUT, responded).await.is_ok_and(|seen| seen.is_ok()) {
-                return Ok(None);
-            }
-            let Some(Ok(Some((uploads, newest)))) = self.looking.join_next().await else { return Ok(None) };
+            let Some((uploads, newest)) = self.newest().await else { return Ok(None) };
 
-            let finding = newest.finding(clock::unix_millis(clock::now()));
-            let is_worth_watching = finding.is_recent && !newest.is_snapshot;
+            let now_ms = clock::unix_millis(clock::now());
+            let finding = newest.finding(now_ms);
+            let is_worth_watching = newest.is_worth_watching(now_ms);
             let (Some(flag), true) = (override_flag, is_worth_watching) else { return Ok(Some(finding.text)) };
 
             tracing::warn!("{}; watching the bucket for up to half a minute", finding.text);

@@ -10,7 +10,7 @@ use super::join::wait_for_voters;
 use super::refused::replace;
 use crate::kit::external::ExternalCluster;
 use crate::kit::s3::{Fault, Store};
-use crate::kit::{Cluster, Etcd, Node, Notifications, Ran, TOKEN, delete_dir};
+use crate::kit::{self, Cluster, Etcd, Node, Notifications, Ran, TOKEN, delete_dir, eventually};
 
 const RESTORE_GOOD: [&str; 2] = ["--cluster-reset", "--cluster-reset-restore-path=good"];
 
@@ -316,6 +316,25 @@ fn harmless_events_never_block_a_recovered_server() {
     cluster.stop();
 }
 
+/// Runs `checks` on node3, while a client keeps writing to node1.
+fn while_writing(cluster: &mut Cluster, checks: impl FnOnce(&mut Node) + Send) {
+    let [majority, _, minority] = cluster.nodes_mut() else { panic!("three servers are needed") };
+    let is_writing = AtomicBool::new(true);
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while is_writing.load(Ordering::Relaxed) {
+                majority.quorate(&["etcdctl", "put", "key", "majority", &majority.own_endpoint()]);
+                majority.quorate(&["backups"]);
+                std::thread::sleep(Duration::from_millis(500));
+            }
+        });
+        let checked = scope.spawn(|| checks(minority)).join();
+        is_writing.store(false, Ordering::Relaxed);
+        checked.unwrap();
+    });
+}
+
 #[test]
 fn minority_is_not_recovered_while_the_bucket_gains_writes() {
     let store = Store::start();
@@ -331,31 +350,37 @@ fn minority_is_not_recovered_while_the_bucket_gains_writes() {
     let exclude = "--exclude=node1,node2";
 
     cluster.network().isolate(2);
-    let is_writing = AtomicBool::new(true);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            while is_writing.load(Ordering::Relaxed) {
-                cluster[0].quorate(&["etcdctl", "put", "key", "majority", &cluster[0].own_endpoint()]);
-                cluster[0].quorate(&["backups"]);
-                std::thread::sleep(Duration::from_millis(500));
-            }
-        });
-        let checks = scope.spawn(|| {
-            let minority = &cluster[2];
-            minority.hint(ErrorCode::NoQuorum, "do not recover");
-            let status = minority.quorate(&["status"]);
-            assert!(in_one_line(&status).contains("archived a write"), "{status:#?}");
-            let plan = minority.quorate(&["restore", "good", "--dry-run"]);
-            assert!(in_one_line(&plan).contains("archived a write"), "{plan:#?}");
+    while_writing(&mut cluster, |minority| {
+        minority.hint(ErrorCode::NoQuorum, "do not recover");
+        let status = minority.quorate(&["status"]);
+        assert!(in_one_line(&status).contains("archived a write"), "{status:#?}");
+        let plan = minority.quorate(&["restore", "good", "--dry-run"]);
+        assert!(in_one_line(&plan).contains("archived a write"), "{plan:#?}");
 
-            let online = minority.quorate(&["restore", "good", "--yes", exclude]);
-            online.fails(ErrorCode::ClusterHasQuorum, &["--accept-loss"]);
-            minority.run_server_with(&["--cluster-reset", "--yes"]).fails(ErrorCode::ClusterHasQuorum, &["--force"]);
-        });
-        let checked = checks.join();
-        is_writing.store(false, Ordering::Relaxed);
-        checked.unwrap();
+        let online = minority.quorate(&["restore", "good", "--yes", exclude]);
+        online.fails(ErrorCode::ClusterHasQuorum, &["--accept-loss"]);
+        minority.run_server_with(&["--cluster-reset", "--yes"]).fails(ErrorCode::ClusterHasQuorum, &["--force"]);
     });
+
+    // node3 is reset while all servers are stopped, but the majority starts first.
+    cluster.stop();
+    cluster[2].env.push(("QUORATE_TEST_BUCKET_WATCH_MS".into(), "1000".into()));
+    cluster[2].run_server_with(&["--cluster-reset"]).succeeds();
+    cluster[2].env.pop();
+    let reset_at = std::time::SystemTime::now();
+    cluster[0].start();
+    cluster[1].start_ready();
+    while_writing(&mut cluster, |minority| {
+        eventually("a write well after the reset", || {
+            let uploads = kit::files_under(&store.path("prod/.changes"));
+            let newest = uploads.iter().filter_map(|path| path.metadata().ok()?.modified().ok()).max()?;
+            (newest > reset_at + Duration::from_secs(20)).then_some(())
+        });
+        minority.start();
+        minority.wait_blocked(&[]);
+    });
+    cluster[2].stop();
+    cluster[2].run_server_with(&["--undo-reset"]).succeeds();
 
     // A bucket that does not respond stops nothing, and neither do writes that have ended.
     cluster.stop();

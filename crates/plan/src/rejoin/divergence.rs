@@ -18,6 +18,7 @@ const STAGING_ADVICE: &str = "if this is a staging copy, change nothing on the o
 
 /// Describes other incarnations of this cluster that are serving clients at the same time as this server's incarnation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a separate fact")]
 pub struct DivergedCluster {
     /// The nodes that serve another incarnation.
     pub nodes: Vec<String>,

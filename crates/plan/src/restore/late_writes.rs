@@ -52,10 +52,16 @@ pub struct LateWriteFinding {
 }
 
 impl LateWrite {
-    /// Checks whether the cluster may still be serving, so that a recovery watches the bucket first.
+    /// Checks whether the cluster may still be serving.
     #[must_use]
     pub const fn is_recent(&self, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.time_ms) <= RECENT_WRITE_MS
+    }
+
+    /// Checks whether a watch of the bucket could prove that the cluster is serving. Snapshots are too rare for that.
+    #[must_use]
+    pub const fn is_worth_watching(&self, now_ms: u64) -> bool {
+        self.is_recent(now_ms) && !self.is_snapshot
     }
 
     /// Checks whether the cluster made this write after a watch began at `began_ms`, when the bucket ended with

@@ -29,6 +29,7 @@ use quorate_plan::rejoin::{
 };
 use quorate_plan::restore::RetiredReason;
 use quorate_plan::start::DataState;
+use quorate_recovery::late_writes::LateWriteCheck;
 use quorate_recovery::rejoin::{ClusterConflict, JoinTarget, count_writes_after, record_or_wal_identity, retire_data};
 use quorate_recovery::retired::MissingWrites;
 use quorate_recovery::survey::ClusterSurvey;
@@ -145,6 +146,7 @@ impl RejoinCheck<'_> {
     async fn run(&self) -> Result<RejoinOutcome, AppError> {
         let (mut own, unusable) = self.own_member().await?;
         self.store_last_quorum(&own).await?;
+        let mut bucket_check = self.start_bucket_check(&own);
         if let Some(recovered) = &mut own.unserved {
             self.add_digest(recovered).await?;
         }
@@ -180,7 +182,20 @@ impl RejoinCheck<'_> {
                 (RejoinDecision::Start, None)
                     if is_decided || !survey.is_missing_any(&self.servers) || begun.elapsed() >= timeout =>
                 {
-                    return self.keep_data(&own, &answers);
+                    let has_silent = survey.is_missing_any(&self.servers) || survey.is_missing_any(&self.former);
+                    let Some(check) = bucket_check.take().filter(|_| has_silent) else {
+                        return self.keep_data(&own, &answers);
+                    };
+
+                    // The servers that do not respond may still reach the bucket.
+                    let checked_at = clock::monotonic();
+                    if let (Some(previous), Some(recovered)) = (check.writing_cluster().await, &mut own.unserved) {
+                        self.record_block(recovered, &previous).await?;
+                    } else if checked_at.elapsed() < RETRY_INTERVAL {
+                        return self.keep_data(&own, &answers);
+                    }
+                    survey = ClusterSurvey::repeated(self.config);
+                    continue;
                 }
                 (RejoinDecision::Start, None) => {
                     if begun.elapsed() >= RETRY_INTERVAL {
@@ -228,6 +243,13 @@ impl RejoinCheck<'_> {
             survey = ClusterSurvey::repeated(self.config);
             own.announced = record_file::load(self.data)?.and_then(|record| record.announced);
         }
+    }
+
+    /// Begins to look for the previous cluster's writes in the bucket, if this is the first start after a recovery.
+    fn start_bucket_check(&self, own: &LocalMemberState) -> Option<LateWriteCheck> {
+        let s3 = &self.config.snapshot.s3;
+        let is_wanted = s3.is_on && own.unserved.as_ref().is_some_and(|recovered| !recovered.ignores_bucket);
+        is_wanted.then(|| LateWriteCheck::start_after_recovery(&self.config.node_name, self.data, s3))
     }
 
     /// Calculates the checksum of the recovered data, with which other servers recognize their own data later on.
