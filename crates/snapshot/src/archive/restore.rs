@@ -259,34 +259,43 @@ impl ArchiveReader {
         downloads: &mut SegmentDownloads,
         progress: &mut StepProgress<'_>,
     ) -> Result<(ReplayedSnapshot, Option<String>), AttemptError> {
-        let inputs = options.dir.join(INPUT_DIR);
         let cover = self.index().cover(&point.timeline, base.revision + 1, point.revision);
         if !cover.missing.is_empty() {
             return Err(self.unreachable(&point.to_string(), point).into());
         }
         let cover: Vec<StoredSegment> = cover.segments.into_iter().cloned().collect();
+
+        // An earlier attempt may have left some of the files, so only the rest needs space and counts as progress.
+        let inputs = options.dir.join(INPUT_DIR);
         let base_download = if base.is_local || inputs.join(&base.name).exists() { 0 } else { base.size };
-        let download = base_download + cover.iter().filter(|one| downloads.lacks(one)).map(|one| one.size).sum::<u64>();
+        let segment_download: u64 = cover.iter().filter(|one| downloads.lacks(one)).map(|one| one.size).sum();
+        let download = base_download + segment_download;
         check_space(&options.dir, download)?;
         durable::create_dir(&inputs, durable::PRIVATE_DIR_MODE)?;
+
+        // The base and the segments are downloaded side by side. Neither download is abandoned if the other fails,
+        // because the next attempt reuses the files.
         let of_base = AtomicU64::new(0);
         let of_segments = AtomicU64::new(0);
         let mut base_progress = |done, _| of_base.store(done, Ordering::Relaxed);
-        // Neither download is abandoned if the other fails, because the next attempt reuses the files.
         let fetching = future::join(
             Box::pin(self.provide_base(base, options, &mut base_progress)),
             Box::pin(downloads.fetch(self, &cover, &of_segments)),
         );
-        let downloaded = || (of_base.load(Ordering::Relaxed) + of_segments.load(Ordering::Relaxed)).min(download);
-        let (found, segments) = with_progress(fetching, || progress(FetchStep::Download, downloaded(), download)).await;
+        let (found, segments) = with_progress(fetching, || {
+            let done = of_base.load(Ordering::Relaxed) + of_segments.load(Ordering::Relaxed);
+            progress(FetchStep::Download, done.min(download), download);
+        })
+        .await;
         let (found, signed_sha256) = found?;
         let segments = segments?;
+
         let total = found.manifest.database_size + cover.iter().map(|one| one.size).sum::<u64>();
         let unsigned = self.unsigned_note(Some((base, &found.manifest)), &cover);
 
-        let path = options.dir.join(format!("revision-{}-{}", point.revision, point.timeline));
+        // A search by time has already read this revision. The replay must arrive at the same digest, or the time
+        // would belong to other data.
         let timed = self.timed.as_ref().filter(|timed| timed.point == *point);
-        let job = CancelOnDrop(JobControl::default());
         let passes = std::sync::Arc::new(AtomicU64::new(1));
         let request = ReplayRequest {
             base: found.path.clone(),
@@ -302,34 +311,54 @@ impl ArchiveReader {
             usage: options.usage,
             passes: passes.clone(),
         };
-        let to = path.clone();
-        let worker_job = job.0.clone();
-        let revision = base.revision;
-        let working = blocking(move || request.run(revision, &cover, &to, &worker_job));
-        let replayed = || (job.0.done() / passes.load(Ordering::Relaxed).max(1)).min(total);
-        let done = with_progress(working, || progress(FetchStep::Replay, replayed(), total)).await?;
+
+        // The replay runs on its own thread, which would outlive an interrupted command without `CancelOnDrop`.
+        let path = options.dir.join(format!("revision-{}-{}", point.revision, point.timeline));
+        let job = CancelOnDrop(JobControl::default());
+        let working = blocking({
+            let path = path.clone();
+            let job = job.0.clone();
+            let base_revision = base.revision;
+            move || request.run(base_revision, &cover, &path, &job)
+        });
+        let done = with_progress(working, || {
+            let replayed = job.0.done() / passes.load(Ordering::Relaxed).max(1);
+            progress(FetchStep::Replay, replayed.min(total), total);
+        })
+        .await?;
+
+        // A damaged base is marked, so that later restores and the pruner do not rely on it.
         if matches!(done, Err(AttemptError::Base(_))) {
             found.source.record_if_corrupt().await;
         }
         let ReplayOutcome { open, mut facts, base_sha256 } = done?;
+
+        // This only frees space early. On NFS, it fails while a file that was unpacked there is still open.
+        let _ = durable::remove_dir_all(&inputs);
+
+        // Only the replay has hashed the base, so a file that differs from its manifest is noticed this late.
         let unsigned = found.replaced_note(base, &base_sha256).or(unsigned);
+
+        // The replay has no time for a revision that the base already contains, so the archive is asked for it.
         facts.time = timed.map(|timed| timed.time).or(facts.time);
         if facts.time.is_none() {
             facts.time = self.time_of(point).await;
         }
-        // This only frees space early. On NFS, it fails while a file that was unpacked there is still open.
-        let _ = durable::remove_dir_all(&inputs);
         let time_ms = facts.time.map_or(base.created_ms, |time| time.ms);
+
         // After a rotation, the base's seal has revoked CAs or a revoked token. A restore then uses the seal in the
         // data.
         let seal = if facts.has_replaced_seal { None } else { self.catalog.keys.seal_of(&found.manifest) };
         let manifest = describe_result(Manifest { seal, ..found.manifest }, &open.verified, time_ms)?;
         manifest.write(&options.dir)?;
+
+        // A late time is when the change was archived, which is only an upper bound for when it was made.
         let when = if facts.time.is_none_or(|time| time.is_late) { "from before" } else { "as of" };
         let summary =
             format!("the data {when} {}{}", zoned_time(time_ms), super::describe::revision_suffix(point.revision));
         let users = self.users_note(&open.verified, base);
         let notes = users.into_iter().chain(leases_note(facts)).collect();
+
         Ok((ReplayedSnapshot { path, open, manifest, point: point.clone(), summary, notes }, unsigned))
     }
 
