@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use quorate_base::error::{AppError, diagnostic};
 use quorate_recovery::build::BuildError;
-use quorate_snapshot::fetch::BackupOrigin;
+use quorate_snapshot::provenance::BackupOrigin;
 
 use crate::cli::output;
 

@@ -3,6 +3,7 @@
 use quorate_base::error::AppError;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
 use quorate_snapshot::archive::local_moment;
+use quorate_snapshot::store::folder::FolderName;
 
 /// Selects a moment in the archive instead of a snapshot.
 #[derive(Debug, Default, clap::Args)]
@@ -29,8 +30,16 @@ impl MomentFlags {
         let position = time.transpose()?.map(ArchivePosition::Time).or(self.to_revision.map(ArchivePosition::Revision));
         Ok(match (position, named) {
             (Some(position), _) => Some(Moment { position, timeline: None }.to_string()),
-            (None, Some(named)) if is_moment(named) => Some(local_moment::parse(named)?.to_string()),
-            (None, named) => named.map(str::to_owned),
+            (None, named) => named.map(spelled_out).transpose()?,
         })
     }
+}
+
+/// Returns `named`, with any moment in it as an absolute time or a revision.
+pub(super) fn spelled_out(named: &str) -> Result<String, AppError> {
+    Ok(match FolderName::parse(named) {
+        Some(FolderName { folder, moment: Some(moment) }) => format!("{folder}{}", local_moment::parse(&moment)?),
+        _ if is_moment(named) => local_moment::parse(named)?.to_string(),
+        _ => named.to_owned(),
+    })
 }

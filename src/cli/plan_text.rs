@@ -1,5 +1,5 @@
-//! The sentences in which `quorate restore`, `server --cluster-reset` and `etcd snapshot-restore` describe their plans
-//! and results. Each fact starts a line, so that the three commands read alike.
+//! The text in which every command that restores or exports a backup describes its plan and its result.
+//! [`PlanOutline::render`] puts the lines in order. Each fact starts a line.
 
 use std::fmt::Write as _;
 
@@ -8,9 +8,10 @@ use quorate_base::error::for_this_host;
 use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::command::listed;
 use quorate_plan::restore::loss::RestoreLoss;
+use quorate_plan::restore::note::{NoteKind, PlanNote};
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::archive::recent::DiscardedChanges;
-use quorate_snapshot::fetch::BackupOrigin;
+use quorate_snapshot::provenance::BackupOrigin;
 
 use crate::cli::output::{self, DEFAULT_WIDTH, plural};
 
@@ -18,7 +19,49 @@ pub(super) const DRY_RUN_SENTENCE: &str = "Dry run: nothing was changed.";
 /// What to do after a recovery if the servers that did not respond turn out to be serving.
 pub(super) const UNDO_ADVICE: &str = "leave them running, and undo this operation";
 
-/// The text of a plan or a result.
+/// The parts of a plan or a result.
+#[derive(Default)]
+pub(super) struct PlanOutline<'a> {
+    /// Says what is restored where. It may be empty.
+    pub headline: String,
+    pub origin: Option<&'a BackupOrigin>,
+    /// The lines about the loss, the servers and the next steps.
+    pub body: PlanText,
+    pub notes: Vec<PlanNote>,
+}
+
+impl PlanOutline<'_> {
+    /// Returns the headline, the warnings with the gravest first, the origin, the body and the remaining notes.
+    pub(super) fn render(mut self) -> String {
+        let is_verbose = output::is_verbose();
+        self.notes.retain(|note| note.kind != NoteKind::Origin && (is_verbose || note.kind != NoteKind::Detail));
+        self.notes.sort_by_key(|note| note.kind);
+        let (warnings, notes): (Vec<_>, Vec<_>) = self.notes.into_iter().partition(|note| note.kind.is_warning());
+
+        let mut text = PlanText::default();
+        if !self.headline.is_empty() {
+            text.sentence(&self.headline);
+        }
+        for warning in warnings {
+            text.sentence(&format!("Warning: {}", warning.message));
+        }
+
+        let from = self
+            .origin
+            .and_then(|origin| if is_verbose { origin.timeline.as_deref() } else { origin.cluster_to_mention() });
+        if let Some(from) = from {
+            text.sentence(&format!("The data is from {from}"));
+        }
+
+        text.0 += &self.body.0;
+        for note in notes {
+            text.note(&note.message);
+        }
+        text.0
+    }
+}
+
+/// Lines of a plan or a result.
 #[derive(Default)]
 pub(super) struct PlanText(pub String);
 
@@ -39,22 +82,13 @@ impl PlanText {
         self.sentence(&format!("Note: {note}"));
     }
 
-    /// Says which cluster the backup is from. The ID of its timeline is only given if there is another history.
-    pub(super) fn origin(&mut self, origin: &BackupOrigin) {
-        let cluster = if output::is_verbose() { None } else { origin.cluster.as_ref() };
-        if let Some(from) = cluster.or(origin.timeline.as_ref()) {
-            self.sentence(&format!("The data is from {from}"));
+    /// Says what is discarded.
+    pub(super) fn loss(&mut self, loss: &PlannedLoss<'_>) {
+        if let Some(lost) = loss.describe() {
+            self.sentence(&lost);
         }
-    }
-
-    /// Says what is discarded. `counts_leases` is true if a note will count the dropped leases.
-    pub(super) fn loss(&mut self, loss: &PlannedLoss<'_>, counts_leases: bool) {
-        self.sentence(&loss.describe());
         if loss.is_serving && loss.discards.is_some() {
             self.sentence("To undo only some of them, use `quorate revert` or `quorate undelete` instead");
-        }
-        if loss.loss.drops_leases && !counts_leases {
-            self.sentence("Keys with a lease are dropped, unless you add --keep-leases");
         }
     }
 
@@ -63,10 +97,8 @@ impl PlanText {
         if nodes.is_empty() {
             return;
         }
-        self.sentence(&format!(
-            "This leaves out {}. A quorate server that returns copies the restored data",
-            sentence_list(nodes)
-        ));
+        let (verb, subject) = if nodes.len() == 1 { ("gets", "it starts") } else { ("get", "they start") };
+        self.sentence(&format!("{} {verb} the restored data when {subject}", sentence_list(nodes)));
         self.sentence(
             "Warning: Do not continue if the missing servers may still be serving clients behind a network partition",
         );
@@ -80,25 +112,34 @@ pub(super) struct PlannedLoss<'a> {
     pub discards: Option<&'a DiscardedChanges>,
     /// True if clients can still write between the plan and the restore.
     pub is_serving: bool,
+    /// False on a new machine, where a warning names any newer data instead.
+    pub replaces_data: bool,
 }
 
 impl PlannedLoss<'_> {
-    /// Gives a single total. The archive counts each key of a revision, but may end before the current data.
-    fn describe(&self) -> String {
+    /// Gives a single total, or `None` if nothing is lost. The archive counts each key of a revision, but may end before
+    /// the current data.
+    fn describe(&self) -> Option<String> {
         let prefixes = self.discards.map(|discards| discards.prefixes.as_slice()).unwrap_or_default();
         let archived: u64 = prefixes.iter().map(|one| one.changes).sum();
         let total = self.loss.revisions.map(|revisions| revisions.max(archived));
 
         let each: Vec<String> = prefixes.iter().map(|one| format!("{} under {}", one.changes, one.prefix)).collect();
-        let examples = if each.is_empty() { String::new() } else { format!(", including {}", sentence_list(&each)) };
+        let examples = match prefixes {
+            [] => String::new(),
+            [only] if total == Some(1) => format!(", under {}", only.prefix),
+            [only] if total == Some(only.changes) => format!(", all under {}", only.prefix),
+            _ => format!(", including {}", sentence_list(&each)),
+        };
 
-        match (total, self.is_serving) {
+        Some(match (total, self.is_serving) {
             (Some(0), true) => "This discards all later changes, but there are none so far".to_owned(),
             (Some(0), false) => "No key has changed since then".to_owned(),
-            (Some(count), true) => format!("This discards all later changes: {count} so far{examples}"),
+            (Some(count), true) => format!("This discards {} so far{examples}", plural(count, "later change")),
             (Some(count), false) => format!("This discards {}{examples}", plural(count, "later change")),
+            (None, _) if !self.replaces_data => return None,
             (None, _) => format!("This discards any later changes{examples}"),
-        }
+        })
     }
 }
 
@@ -132,7 +173,7 @@ pub(super) fn describe_backup(origin: &BackupOrigin, keys: Option<u64>) -> Strin
 
     let mut facts = Vec::new();
     if is_snapshot {
-        facts.extend(taken.map(|seconds| zoned_second(seconds * 1000)));
+        facts.push(taken.map_or_else(|| "time unknown".to_owned(), |seconds| zoned_second(seconds * 1000)));
     }
     facts.extend(taken.map(age));
     facts.extend(keys.map(|keys| plural(keys, "key")));
@@ -160,19 +201,44 @@ mod tests {
     fn loss_has_one_total_that_is_never_below_the_number_of_revisions() {
         let prefix = |prefix: &str, changes| PrefixChanges { prefix: prefix.into(), changes };
         let archived = DiscardedChanges { prefixes: vec![prefix("/a/", 12), prefix("/b/", 7)], complete: true };
+        let one_prefix = DiscardedChanges { prefixes: vec![prefix("/app/", 7)], complete: true };
 
         for (revisions, discards, is_serving, expected) in [
             (Some(5), Some(&archived), false, "19 later changes, including 12 under /a/ and 7 under /b/"),
             (Some(4900), Some(&archived), false, "4900 later changes, including 12 under /a/ and 7 under /b/"),
-            (Some(5), Some(&archived), true, "all later changes: 19 so far, including 12 under /a/ and 7 under /b/"),
+            (Some(5), Some(&archived), true, "19 later changes so far, including 12 under /a/ and 7 under /b/"),
             (None, Some(&archived), false, "any later changes, including 12 under /a/ and 7 under /b/"),
             (Some(5), None, false, "5 later changes"),
-            (Some(5), None, true, "all later changes: 5 so far"),
+            (Some(5), None, true, "5 later changes so far"),
+            (Some(7), Some(&one_prefix), false, "7 later changes, all under /app/"),
+            (Some(8), Some(&one_prefix), false, "8 later changes, including 7 under /app/"),
             (Some(0), None, true, "all later changes, but there are none so far"),
             (None, None, false, "any later changes"),
         ] {
             let loss = RestoreLoss { revisions, ..RestoreLoss::default() };
-            assert_eq!(PlannedLoss { loss, discards, is_serving }.describe(), format!("This discards {expected}"));
+            let described = PlannedLoss { loss, discards, is_serving, replaces_data: true }.describe();
+            assert_eq!(described, Some(format!("This discards {expected}")));
+        }
+    }
+
+    #[test]
+    fn gravest_warning_follows_the_headline_and_an_own_origin_is_left_out() {
+        let notes = vec![
+            PlanNote::from("plain".to_owned()),
+            NoteKind::Leases.note("leases"),
+            NoteKind::Origin.note("repeated"),
+            NoteKind::OtherCluster.note("other"),
+            NoteKind::AuthenticationDisabled.note("open"),
+        ];
+
+        for (is_own, origin_line) in [(true, ""), (false, "The data is from there.\n")] {
+            let origin = BackupOrigin { cluster: Some("there".into()), is_own, ..BackupOrigin::default() };
+            let body = PlanText("Body.\n".into());
+            let outline = PlanOutline { headline: "Restore".into(), origin: Some(&origin), body, notes: notes.clone() };
+            assert_eq!(
+                outline.render(),
+                format!("Restore.\nWarning: open.\nWarning: other.\n{origin_line}Body.\nNote: leases.\nNote: plain.\n")
+            );
         }
     }
 
@@ -189,8 +255,8 @@ mod tests {
             ..BackupOrigin::default()
         };
 
-        assert_eq!(describe_backup(&snapshot("/snapshots/daily"), Some(8)), "daily (8 keys)");
-        assert_eq!(describe_backup(&snapshot("s3://backups/daily"), None), "s3://backups/daily");
+        assert_eq!(describe_backup(&snapshot("/snapshots/daily"), Some(8)), "daily (time unknown, 8 keys)");
+        assert_eq!(describe_backup(&snapshot("s3://backups/daily"), None), "s3://backups/daily (time unknown)");
         assert_eq!(describe_backup(&moment, Some(1)), "the data from before 08:40 (1 key)");
     }
 }

@@ -9,12 +9,14 @@ use quorate_base::version::EtcdVersion;
 use quorate_config::Datastore;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::history::record::SavedSettings;
+use quorate_plan::restore::hazards::{BackupReview, RestoredContents};
 use quorate_plan::restore::intent::RestoreIntent;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore::method::RestoreSituation;
+use quorate_plan::restore::note::{self, NoteKind, PlanNote};
 use quorate_snapshot::archive::recent::DiscardedChanges;
-use quorate_snapshot::fetch::BackupOrigin;
 use quorate_snapshot::leases::DroppedLeases;
+use quorate_snapshot::provenance::BackupOrigin;
 use serde::{Deserialize, Serialize};
 
 use crate::retired::RetiredData;
@@ -224,6 +226,14 @@ pub struct RecoveryReport {
     pub is_verified: bool,
     /// Additional messages for the operator.
     pub notes: Vec<String>,
+    /// The kinds of the first `notes`. Add notes at the end, or with [`Self::prepend_notes`].
+    pub note_kinds: Vec<NoteKind>,
+    /// True if the backup is from the cluster whose data it replaces. `origin` passes this on.
+    #[serde(skip)]
+    pub is_own_backup: bool,
+    /// Describes the new data, for the coordinator of a restore of all servers.
+    #[serde(skip)]
+    pub contents: RestoredContents,
     /// The other servers that did not respond before the operation. They may still be running the cluster without this
     /// server.
     pub silent: Vec<String>,
@@ -235,4 +245,32 @@ pub struct RecoveryReport {
     pub is_rejoin: bool,
     /// The options to repeat in the suggested commands.
     pub invocation: CliInvocation,
+}
+
+impl RecoveryReport {
+    pub fn prepend_notes(&mut self, first: impl IntoIterator<Item = impl Into<PlanNote>>) {
+        note::prepend(&mut self.notes, &mut self.note_kinds, first.into_iter().map(Into::into));
+    }
+
+    #[must_use]
+    pub fn notes_with_kinds(&self) -> Vec<PlanNote> {
+        let mut notes = note::with_kinds(&self.notes, &self.note_kinds);
+
+        // A server of version 0.7.0 or earlier only reports these two hazards in their fields.
+        if self.note_kinds.is_empty() {
+            let contents = RestoredContents {
+                has_kubernetes_keys: self.has_kubernetes_keys,
+                alarms: self.cleared_alarms.clone(),
+                ..RestoredContents::default()
+            };
+            notes.extend(BackupReview::default().notes(&contents));
+        }
+        notes
+    }
+
+    /// Checks whether the operation replaces any data, on this server or in a shared database.
+    #[must_use]
+    pub fn replaces_data(&self) -> bool {
+        self.old.is_some() || self.datastore.is_shared()
+    }
 }

@@ -12,12 +12,14 @@ use quorate_config::server_url::ServerUrl;
 use quorate_pki::backup::stream::{AgeHeader, FileKey};
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::authenticity::SignatureState;
+use quorate_plan::restore::hazards::RestoredContents;
 use quorate_plan::restore::loss::RestoreLoss;
+use quorate_plan::restore::note::{self, NoteKind, PlanNote};
 use quorate_plan::restore_vote::{AcceptorState, RestoreDecision, RestoredEtcdStatus, VoteMessage};
 use quorate_snapshot::archive::recent::DiscardedChanges;
-use quorate_snapshot::fetch::BackupOrigin;
 use quorate_snapshot::leases::DroppedLeases;
 use quorate_snapshot::manifest::Manifest;
+use quorate_snapshot::provenance::BackupOrigin;
 use serde::{Deserialize, Serialize};
 
 /// The request for `POST /v1/restore`, which starts or undoes a restore.
@@ -124,6 +126,9 @@ pub struct RestorePlan {
     /// Warnings and other messages for the user.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// The kinds of the first `notes`. Add notes at the end, or with [`Self::prepend_notes`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub note_kinds: Vec<NoteKind>,
     /// Those of the `notes` that are about the choice of the snapshot, such as a missing signature.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub source_notes: Vec<String>,
@@ -138,12 +143,15 @@ pub struct RestorePlan {
     pub sharing: Option<SharingServers>,
 }
 
-/// Returns the note of a plan that bumps the revision from `before` to `after`.
-#[must_use]
-pub fn bump_note(before: i64, after: i64) -> String {
-    format!(
-        "the revision will be bumped from {before} to about {after}, so that clients that watch keys list them again"
-    )
+impl RestorePlan {
+    pub fn prepend_notes(&mut self, first: impl IntoIterator<Item = PlanNote>) {
+        note::prepend(&mut self.notes, &mut self.note_kinds, first);
+    }
+
+    #[must_use]
+    pub fn notes_with_kinds(&self) -> Vec<PlanNote> {
+        note::with_kinds(&self.notes, &self.note_kinds)
+    }
 }
 
 /// The node names of the other servers of a shared database. They load the restored data from the database.
@@ -281,12 +289,9 @@ pub struct PrepareResponse {
     pub hash_kv: u32,
     #[serde(default)]
     pub dropped: DroppedLeases,
-    /// True if the data has Kubernetes keys. This field is not sent, because earlier versions do not have it.
+    /// Describes the data for the plan. This field is not sent, because earlier versions do not have it.
     #[serde(skip)]
-    pub has_kubernetes_keys: bool,
-    /// True if authentication is enabled in the data. This field is not sent either.
-    #[serde(skip)]
-    pub is_auth_enabled: bool,
+    pub contents: RestoredContents,
 }
 
 /// The request for routes that need only the ID of a restore, such as `POST /v1/restore/snapshot`, `/v1/restore/stop`

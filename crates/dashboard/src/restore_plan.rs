@@ -4,17 +4,20 @@
 use maud::{Markup, html};
 use quorate_api::restore_all::{RestorePlan, RestoreRole};
 use quorate_api::status::ServerStatus;
+use quorate_base::clock;
 use quorate_base::error::{ErrorReport, with_given_flags};
 use quorate_base::shell::quote;
 use quorate_base::text::format_bytes;
 use quorate_plan::command::listed;
 use quorate_plan::membership::quorum;
-use quorate_snapshot::kubernetes::STOP_CONTROLLERS;
+use quorate_plan::restore::hazards::STOP_CONTROLLERS;
+use quorate_plan::restore::note::{NoteKind, PlanNote};
+use quorate_snapshot::provenance::BackupOrigin;
 
 use super::actions::{DashboardAction, PlanInputs, RestorePoint, RestoreSubject, SubjectParameter};
 use super::catalog::revisions_since;
 use super::document::link;
-use super::layout::{self, capitalize, spell_count, with_thousands_separators};
+use super::layout::{self, capitalize, format_time, spell_count, with_thousands_separators};
 use super::sessions::BrowserSession;
 use super::{next_step, undo};
 
@@ -129,29 +132,39 @@ impl RestoreConfirmation<'_> {
             None => format!("Restore {} {}?", self.inputs.subject.name(), describe_scope(plan)),
         };
 
+        // The description of the backup and the confirmation have their own places for some notes.
+        let mut notes = plan.notes_with_kinds();
+        notes.retain(|note| !matches!(note.kind, NoteKind::Origin | NoteKind::Kubernetes));
+        notes.sort_by_key(|note| note.kind);
+        let (warnings, notes): (Vec<_>, Vec<_>) = notes.into_iter().partition(|note| note.kind.is_warning());
+
         html! {
             @if self.is_mistyped {
                 section.answer.attention id="refused" role="alert" { h2.marked.attention { "The confirmation did not match, so nothing was changed." } }
             }
             section.answer id="answer" { (render_steps(0)) h1 { (question) } p { (loss) " Nothing has changed yet." } }
+            @if !warnings.is_empty() {
+                section.answer.attention id="warnings" role="alert" { @for note in &warnings { p { strong { (as_sentence(note)) } } } }
+            }
             div.cols id="plan" {
                 section.stack { h2 { "Plan for each server" } (render_server_table(plan)) }
                 section.stack {
                     h2 { "What will happen" }
                     ul {
                         @if self.is_moment() { li { "The cluster returns to " (plan.snapshot) "." } }
-                        @if let Some(origin) = self.origin() { li id="origin" { "The data is from " (origin) "." } }
+                        @if let Some(taken) = self.snapshot_time() { li id="taken" { "The snapshot was taken at " (format_time(taken, now)) "." } }
+                        @if let Some(origin) = plan.origin.as_ref().and_then(BackupOrigin::cluster_to_mention) { li id="origin" { "The data is from " (origin) "." } }
                         @if self.is_on_earlier_timeline(status) { li id="earlier" { "This moment is from before the last restore or reset." } }
                         li { "The data passed a test restore: " (spell_count(usize::try_from(plan.keys).unwrap_or(usize::MAX), "key")) " at revision " (with_thousands_separators(plan.revision.unsigned_abs())) "." }
                         @if let Some(discards) = &plan.discards { li id="discards" { "This discards " (discards) "." } }
-                        @if plan.loss.is_some_and(|loss| loss.drops_leases) { li id="leases" { "All leases are deleted, together with their keys. To keep them, run " code { "quorate restore" } " with " code { "--keep-leases" } " instead." } }
+                        @if plan.dropped.keys > 0 { li id="leases" { "All leases are deleted, together with their keys. To keep them, run " code { "quorate restore" } " with " code { "--keep-leases" } " instead." } }
                         li { "The servers prepare the new data in the background. Clients are then interrupted for a few seconds." }
                         li { "Watches end with the error " code { "compacted" } ", so clients list their keys again." }
                         li { "The current data is kept, so you can undo this." }
                         @if let RestoreSubject::Snapshot(name) | RestoreSubject::Moment { name, .. } = &self.inputs.subject {
                             li { "If only some keys were deleted or overwritten, " a id="instead" href=(link("keys", "source", name)) { "copy those keys back instead" } ". That keeps all other writes." }
                         }
-                        @for note in plan.notes.iter().filter(|note| !self.is_shown_elsewhere(note)) { li { (capitalize(note.trim_end_matches('.'))) "." } }
+                        @for note in &notes { li { (as_sentence(note)) } }
                     }
                 }
             }
@@ -170,16 +183,10 @@ impl RestoreConfirmation<'_> {
         matches!(self.inputs.subject, RestoreSubject::Moment { .. })
     }
 
-    /// Names the cluster that the backup is from. The ID of its timeline is only given if there is another history.
-    fn origin(&self) -> Option<&str> {
-        let origin = self.plan.origin.as_ref()?;
-        origin.cluster.as_deref().or(origin.timeline.as_deref())
-    }
-
-    /// Checks whether another part of the page already has the facts of `note`.
-    fn is_shown_elsewhere(&self, note: &str) -> bool {
-        let is_origin = self.plan.origin.as_ref().is_some_and(|origin| origin.is_repeated_by(note));
-        is_origin || (self.plan.kubernetes && note == STOP_CONTROLLERS)
+    /// Returns when the snapshot was taken, in Unix seconds. The name of a moment already has its time.
+    fn snapshot_time(&self) -> Option<u64> {
+        let origin = self.plan.origin.as_ref().filter(|origin| origin.moment.is_none())?;
+        origin.time.as_deref().and_then(clock::parse_rfc3339).map(clock::unix_seconds)
     }
 
     fn is_on_earlier_timeline(&self, status: &ServerStatus) -> bool {
@@ -235,6 +242,10 @@ impl RestoreConfirmation<'_> {
             }
         }
     }
+}
+
+fn as_sentence(note: &PlanNote) -> String {
+    format!("{}.", capitalize(note.message.trim_end_matches('.')))
 }
 
 fn warning_about_servers(plan: &RestorePlan) -> Markup {

@@ -51,6 +51,7 @@ impl NamePrefix {
             Self::after_rotation(),
             Self::after_drill(),
             Self::after_repair(),
+            Self::after_member_change(),
             Self::initial_upload(),
         ];
         pruned_after_events.contains(self) && matches!(reason, None | Some("" | ON_DEMAND))
@@ -102,6 +103,12 @@ impl NamePrefix {
     #[must_use]
     pub fn after_rotation() -> Self {
         Self("after-rotation".to_owned())
+    }
+
+    /// Returns the base name of snapshots taken after the voters of an external etcd have changed.
+    #[must_use]
+    pub fn after_member_change() -> Self {
+        Self("after-member-change".to_owned())
     }
 
     /// Returns the base name of snapshots taken after a drill has found a damaged backup.

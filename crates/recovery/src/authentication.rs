@@ -12,8 +12,12 @@ pub(crate) const UNKNOWN_BEFORE_NOTE: &str =
     "authentication is disabled in the restored data, so enable it again afterwards if this cluster has been using it";
 
 /// Combines the state of authentication before and after a restore with this server's configuration.
-pub fn change(config: &Config, before: Option<bool>, after: bool) -> AuthChange {
-    AuthChange { before, after, has_open_urls: config.client_urls.iter().any(|url| url.access == ClientAccess::Open) }
+pub(crate) fn change(config: &Config, before: Option<bool>, after: bool) -> AuthChange {
+    AuthChange { before, after, has_open_urls: has_open_urls(config) }
+}
+
+pub(crate) fn has_open_urls(config: &Config) -> bool {
+    config.client_urls.iter().any(|url| url.access == ClientAccess::Open)
 }
 
 /// Returns whether authentication is enabled in the data in use, or `None` if there is no data or it cannot be read.

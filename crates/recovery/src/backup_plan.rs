@@ -16,7 +16,9 @@ use quorate_plan::snapshot_select::{LATEST, is_latest};
 use quorate_snapshot::archive::local_moment;
 use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
 use quorate_snapshot::archive::recent::DiscardedChanges;
-use quorate_snapshot::fetch::{BackupOrigin, Provenance, ResolvedBackup};
+use quorate_snapshot::fetch::ResolvedBackup;
+use quorate_snapshot::provenance::{BackupOrigin, Provenance};
+use quorate_snapshot::store::folder::FolderName;
 use quorate_snapshot::store::locate::SnapshotLocator;
 use quorate_snapshot::store::select::LocatedSnapshot;
 
@@ -34,7 +36,13 @@ pub fn moment_of(named: &str) -> Option<Moment> {
 /// Returns the intent to restore the backup `named`.
 #[must_use]
 pub fn intent(entrance: RestoreEntrance, named: &str, accepted: RestoreOverride) -> RestoreIntent {
+    // A downloaded folder is a copy from some time ago, so it does not stand for the cluster's newest state.
+    let folder = FolderName::parse(named);
     let selection = match moment_of(named) {
+        None if folder.as_ref().is_some_and(|name| name.is_in_bucket() && name.is_newest_state()) => {
+            BackupSelection::NewestState
+        }
+        None if folder.is_some() => BackupSelection::Moment,
         Some(Moment { position: ArchivePosition::Latest, timeline: None }) => BackupSelection::NewestState,
         Some(_) => BackupSelection::Moment,
         None if is_latest(named) => BackupSelection::LatestSnapshot,
@@ -52,14 +60,13 @@ pub async fn resolve(
     flush: impl Future<Output = ArchiveFreshness>,
 ) -> Result<(ResolvedBackup, Provenance), AppError> {
     let resolving = async {
-        let resolved = locator.resolve(named, flush).await?;
-        let mut provenance = resolved.provenance(locator).await;
+        let (resolved, mut provenance) = locator.resolve_with_provenance(named, flush).await?;
         provenance.refuse_contested()?;
         provenance.notes.extend(provenance.choice_note.take());
         if let Some(LocatedSnapshot::Local(path)) = resolved.snapshot().filter(|_| resolved.manifest().is_none()) {
             let data = locator.data.clone();
             let path = path.clone();
-            provenance.notes.extend(blocking(move || retired::wrong_data_warning(&data, &path)).await?);
+            provenance.standing.doubt = blocking(move || retired::wrong_data_warning(&data, &path)).await?;
         }
 
         if intent.stops_at(RestoreObstacle::UncertainTime) {

@@ -27,6 +27,7 @@ use quorate_boltdb::walk::CONTINUE;
 use quorate_boltdb::{keyspace, raft_snapshot, wal};
 use quorate_plan::restore as plan;
 use quorate_plan::restore::RestoreRefusal;
+use quorate_plan::revision::RevisionBump;
 use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::inspect::summary::DatabaseSummary;
 pub use quorate_snapshot::leases::DroppedLeases;
@@ -403,7 +404,11 @@ fn finish_data_dir(
 
 /// Inspects the database, and returns its summary and its size. It also repairs the branch pages with a single child
 /// that quorate 0.2.0 could write into a snapshot of an SQL datastore.
-fn inspect_and_repair(file: &File, path: &Path, origin: &Path) -> Result<(DatabaseSummary, u64), BuildError> {
+pub(crate) fn inspect_and_repair(
+    file: &File,
+    path: &Path,
+    origin: &Path,
+) -> Result<(DatabaseSummary, u64), BuildError> {
     let inspect = || {
         let size = file.metadata().map_err(|source| VerifyError::Read { path: path.to_path_buf(), source })?.len();
         let inspection = inspect::inspect(file, size, LengthCheck::Exact, &mut |_, _| CONTINUE);
@@ -419,7 +424,7 @@ fn inspect_and_repair(file: &File, path: &Path, origin: &Path) -> Result<(Databa
     inspect()
 }
 
-fn edit_failure(error: EditError, origin: &Path) -> BuildError {
+pub(crate) fn edit_failure(error: EditError, origin: &Path) -> BuildError {
     match error {
         EditError::Read(error) => BuildError::Snapshot(VerifyError::of(error, origin, None)),
         EditError::Write(error) => BuildError::Write(error),
@@ -471,9 +476,6 @@ fn edit_database(
     }
     alarms.clear();
 
-    let above = if spec.raise > 0 { spec.above } else { 0 };
-    let raised = plan::bumped(before.revision.max(above), spec.raise)?;
-
     let meta = editor.bucket(b"meta").map_err(found)?;
     meta.insert(b"consistent_index".to_vec(), spec.membership.count().to_be_bytes().to_vec());
     if spec.target.minor >= 5 {
@@ -491,21 +493,8 @@ fn edit_database(
         meta.insert(b"storageVersion".to_vec(), format!("{}.0", spec.target.minor_text()).into_bytes());
     }
 
-    let bump = (spec.raise > 0).then(|| keyspace::revision_key(raised).to_vec());
-    if let Some(revision) = &bump {
-        // etcd finishes this compaction at startup, which makes all older revisions unavailable.
-        meta.insert(b"scheduledCompactRev".to_vec(), revision.clone());
-    }
-
-    // Drop the leases as if they had expired, so that a watcher that resumes after the compaction sees their keys being
-    // deleted.
-    if leases.is_some() {
-        editor.clear(b"lease");
-    }
-    let leases = leases.unwrap_or_default();
-    plan::bumped(raised, leases.revisions())?;
-    let records = bump.map(|revision| (revision, Vec::new())).into_iter().chain(leases.deletions(raised));
-    editor.append(b"key", records).map_err(found)?;
+    let bump = RevisionBump { by: spec.raise, above: spec.above };
+    bump_and_drop_leases(&mut editor, before.revision, bump, leases, origin)?;
 
     let cluster = editor.bucket(b"cluster").map_err(found)?;
     if before.cluster.is_some_and(|agreed| (agreed.major, agreed.minor) > (spec.target.major, spec.target.minor)) {
@@ -515,6 +504,36 @@ fn edit_database(
 
     editor.write(path).map_err(found)?;
     Ok(EditSummary { revision_before: before.revision, cleared_alarms, members_before, note })
+}
+
+/// Raises the revision of a database that is at `revision`, and drops `leases`. `origin` is the path to show in errors.
+pub(crate) fn bump_and_drop_leases(
+    editor: &mut BoltEditor<'_>,
+    revision: i64,
+    bump: RevisionBump,
+    leases: Option<LeaseTable>,
+    origin: &Path,
+) -> Result<(), BuildError> {
+    let found = |error: EditError| edit_failure(error, origin);
+    let above = if bump.by > 0 { bump.above } else { 0 };
+    let raised = plan::bumped(revision.max(above), bump.by)?;
+
+    let mark = (bump.by > 0).then(|| keyspace::revision_key(raised).to_vec());
+    if let Some(mark) = &mark {
+        // etcd finishes this compaction at startup, which makes all older revisions unavailable.
+        editor.bucket(b"meta").map_err(found)?.insert(b"scheduledCompactRev".to_vec(), mark.clone());
+    }
+
+    // Drop the leases as if they had expired, so that a watcher that resumes after the compaction sees their keys being
+    // deleted.
+    if leases.is_some() {
+        editor.clear(b"lease");
+    }
+    let leases = leases.unwrap_or_default();
+    plan::bumped(raised, leases.revisions())?;
+
+    let records = mark.map(|mark| (mark, Vec::new())).into_iter().chain(leases.deletions(raised));
+    editor.append(b"key", records).map_err(found)
 }
 
 /// The revision and versions of a database before it is edited.

@@ -10,11 +10,12 @@ use quorate_base::clock;
 use quorate_base::datadir::lock;
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
-use quorate_config::Config;
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::data_state;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::etcd_version::DataVersionFacts;
+use quorate_plan::restore::hazards::{BackupReview, RestoreTarget, RestoredContents};
+use quorate_plan::restore::intent::{RestoreEntrance, RestoreObstacle};
 use quorate_plan::revision::RevisionBump;
 use quorate_plan::start::DataState;
 use quorate_plan::{etcd_version, reset_check};
@@ -27,8 +28,9 @@ use crate::identity::CaSelection;
 use crate::journal::{OperationKind, RecoveryPaths};
 use crate::operation::RecoveryOperation;
 use crate::report::RecoveryReport;
+use crate::review::{ReviewedBackup, review};
 use crate::source::SourceSnapshot;
-use crate::{authentication, build, retired};
+use crate::{authentication, build, known_backups, retired};
 
 /// An operation that has passed its checks, with everything that they have decided.
 #[derive(Debug)]
@@ -43,6 +45,7 @@ pub(crate) struct CheckedRecovery {
     pub identity: CaSelection,
     pub bump: RevisionBump,
     pub authentication: AuthenticationBefore,
+    pub review: BackupReview,
     /// The parts of the report that do not depend on the contents of the source.
     pub report: RecoveryReport,
 }
@@ -65,32 +68,31 @@ pub(crate) struct NewDataSummary {
     pub revision: i64,
     pub keys: u64,
     pub source_members: usize,
-    pub cleared_alarms: Vec<String>,
-    pub dropped: DroppedLeases,
-    /// A message for the operator, if a newer version of etcd wrote the source.
-    pub version_note: Option<String>,
-    pub is_auth_enabled: bool,
-    pub has_kubernetes_keys: bool,
+    pub contents: RestoredContents,
 }
 
 impl CheckedRecovery {
-    /// Adds the contents of the new data to the report.
-    pub(crate) fn report_on(&mut self, new: NewDataSummary, config: &Config) {
+    /// Adds the contents of the new data to the report, together with the warnings about them.
+    pub(crate) fn report_on(&mut self, new: NewDataSummary) {
+        let mut contents = new.contents;
+        contents.has_kubernetes_keys &= self.kind == OperationKind::Restore;
+        if self.authentication == AuthenticationBefore::Irrelevant {
+            self.review.had_auth = Some(contents.is_auth_enabled);
+        }
+
         let report = &mut self.report;
         report.size = new.size;
         report.revision = Some((new.source_revision, new.revision));
         report.keys = Some(new.keys);
         report.members_before = report.members_before.max(new.source_members);
-        report.cleared_alarms = new.cleared_alarms;
-        report.dropped = new.dropped;
-        report.is_auth_enabled = new.is_auth_enabled;
-        report.has_kubernetes_keys = self.kind == OperationKind::Restore && new.has_kubernetes_keys;
+        report.cleared_alarms.clone_from(&contents.alarms);
+        report.dropped = DroppedLeases { leases: contents.dropped_leases, keys: contents.dropped_keys };
+        report.is_auth_enabled = contents.is_auth_enabled;
+        report.has_kubernetes_keys = contents.has_kubernetes_keys;
+        report.is_own_backup = self.review.is_own();
 
-        report.notes.extend(new.version_note);
-        report.notes.extend(new.dropped.note());
-        if let AuthenticationBefore::Read(before) = self.authentication {
-            report.notes.extend(authentication::change(config, before, new.is_auth_enabled).note());
-        }
+        report.prepend_notes(self.review.notes(&contents));
+        report.contents = contents;
     }
 }
 
@@ -134,8 +136,39 @@ impl RecoveryOperation<'_> {
         let bump = self.revision_bump(kind, revision, &mut report.notes)?;
 
         let authentication = self.read_authentication(kind).await?;
+        let review = match &snapshot {
+            Some(snapshot) => Box::pin(self.review_backup(snapshot, &identity, authentication)).await,
+            None => BackupReview::default(),
+        };
+
         let has_data = found == DataState::Present;
-        Ok(CheckedRecovery { kind, paths, before, has_data, snapshot, identity, bump, authentication, report })
+        Ok(CheckedRecovery { kind, paths, before, has_data, snapshot, identity, bump, authentication, review, report })
+    }
+
+    /// Collects the facts for the warnings about `snapshot`. In a restore of all servers, the coordinator does that.
+    async fn review_backup(
+        &self,
+        snapshot: &Arc<SourceSnapshot>,
+        identity: &CaSelection,
+        authentication: AuthenticationBefore,
+    ) -> BackupReview {
+        let AuthenticationBefore::Read(had_auth) = authentication else { return BackupReview::default() };
+
+        // The check for survivors has already refused any serving cluster that the operator has not excluded.
+        let intent = self.options.intent;
+        let has_asked = intent.stops_at(RestoreObstacle::SecondCluster) && self.options.excluded.is_empty();
+
+        let backup = ReviewedBackup {
+            config: self.config,
+            target: RestoreTarget::Cluster,
+            locator: &known_backups::locator(self.config, self.data),
+            provenance: &self.provenance,
+            cas: identity.of_snapshot.as_ref(),
+            is_unused: Some(self.options.replaces_unused),
+            asks_servers: !has_asked && intent.entrance != RestoreEntrance::Rehearsal,
+            had_auth,
+        };
+        review(&backup, async { snapshot.values().await.ok().cloned() }).await
     }
 
     /// Opens the snapshot at `path`. A real run usually leaves the verification to the build, which reads the file

@@ -10,7 +10,6 @@ use quorate_base::clock;
 use quorate_base::datadir::{Datastore, lock};
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
-use quorate_base::version::EtcdVersion;
 use quorate_boltdb::database::LengthCheck;
 use quorate_etcd::data_state::data_state;
 use quorate_plan::restore as plan;
@@ -26,7 +25,7 @@ use crate::operation::RecoveryOperation;
 use crate::options::RecoveryProcess;
 use crate::report::RecoveryReport;
 use crate::source::SourceSnapshot;
-use crate::{authentication, replay};
+use crate::{authentication, replay, review};
 
 impl RecoveryOperation<'_> {
     /// Runs the checks that the real operation makes before it changes anything, and reports what it would do.
@@ -65,28 +64,23 @@ impl RecoveryOperation<'_> {
             None => self.inspect_current_data().await?,
         };
 
-        let written_by = source.etcd_version().and_then(|text| text.parse::<EtcdVersion>().ok());
-        let version_note = written_by.map(|written| plan::check_target(written, self.program.version)).transpose()?;
-
         let mut dropped = DroppedLeases::default();
         if let Some(snapshot) = &checked.snapshot {
-            plan::check_not_empty(source.keys, self.options.allow_empty)?;
             dropped = self.find_dropped_leases(snapshot).await?;
         }
+        let contents = review::predicted_contents(&source, dropped, Some(self.program.version))?;
+        if checked.snapshot.is_some() {
+            plan::check_not_empty(source.keys, self.options.allow_empty)?;
+        }
 
-        let new = NewDataSummary {
+        checked.report_on(NewDataSummary {
             size: source.pages.used_pages * u64::from(source.page_size),
             source_revision: source.revision,
             revision: checked.bump.apply(source.revision)?,
             keys: source.keys.saturating_sub(dropped.keys),
             source_members: source.members.len(),
-            cleared_alarms: source.alarms,
-            dropped,
-            version_note: version_note.flatten(),
-            is_auth_enabled: source.auth_enabled,
-            has_kubernetes_keys: source.has_kubernetes_keys,
-        };
-        checked.report_on(new, self.config);
+            contents,
+        });
 
         let caveats = self.caveats(&checked);
         checked.report.notes.extend(caveats.into_iter().map(str::to_owned));

@@ -24,7 +24,6 @@ use quorate_base::secret::Secret;
 use quorate_base::{clock, durable, faults};
 use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::has_data;
-use quorate_pki::bootstrap::BootstrapRecord;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::{CaBundle, CaSource, PkiError};
 use quorate_plan::renewal::EtcdState;
@@ -231,8 +230,7 @@ impl RecoveryOperation<'_> {
         let Some(record) = record_file::load(self.data)? else { return Ok(false) };
         let mut cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone());
         if cluster_id.is_none() {
-            let values = &snapshot.values().await?.bootstrap;
-            cluster_id = values.iter().find_map(|value| BootstrapRecord::cluster_in(value));
+            cluster_id = snapshot.values().await?.cluster_id();
         }
         // A member of a larger cluster has to keep the CAs of its peers.
         let is_foreign = |id: String| id != record.cluster_id && !served::load(self.data).clusters.contains(&id);

@@ -32,8 +32,8 @@ use quorate_plan::restore::intent::RestoreObstacle;
 use quorate_plan::revision::RevisionBump;
 use quorate_plan::start::KnownSnapshot;
 use quorate_snapshot::catalog::served;
-use quorate_snapshot::fetch::Provenance;
 use quorate_snapshot::file::SnapshotFile;
+use quorate_snapshot::provenance::Provenance;
 use quorate_sql::datastore;
 
 use crate::announcement::ResetAnnouncement;
@@ -225,6 +225,7 @@ impl RecoveryOperation<'_> {
             revision: report.revision.map_or(0, |(before_bump, _)| before_bump),
             time: clock::unix_seconds(clock::now()),
             is_undo: journal.kind == OperationKind::Undo,
+            ignores_bucket: !self.options.intent.stops_at(RestoreObstacle::ClusterStillWrites),
             blocked_by,
             ..RecoveredData::default()
         })

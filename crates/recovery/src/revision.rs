@@ -6,7 +6,7 @@ use quorate_base::error::AppError;
 use quorate_boltdb::edit::{BoltEditor, EditError};
 use quorate_boltdb::keyspace;
 use quorate_plan::restore::loss::RestoreLoss;
-use quorate_snapshot::fetch::BackupOrigin;
+use quorate_snapshot::provenance::BackupOrigin;
 use quorate_snapshot::verify::VerifyError;
 use quorate_sql::datastore;
 

@@ -10,9 +10,7 @@ use quorate_base::job::blocking;
 use quorate_base::raft::LogPosition;
 use quorate_base::{clock, faults};
 use quorate_boltdb::membership::InitialMember;
-use quorate_etcd::cluster::etcd_entry::ClusterEntry;
 use quorate_etcd::data_state::{has_data, log_end};
-use quorate_pki::bootstrap::BootstrapRecord;
 use quorate_plan::cluster_record::{ClusterRecord, ServerRecord};
 use quorate_plan::incarnation::{Incarnation, RestoredState, end_with_backup};
 use quorate_plan::restore::intent::RestoreObstacle;
@@ -31,7 +29,7 @@ use crate::report::RecoveryReport;
 use crate::revision::database_revision;
 use crate::source::SourceSnapshot;
 use crate::workspace::{RecoveryDirs, StageDir};
-use crate::{build, isolated_etcd, offline_snapshot, replay, space, survey, survivors};
+use crate::{build, isolated_etcd, offline_snapshot, replay, review, space, survey};
 
 /// The subdirectory of the stage in which etcd applies the WAL.
 const REPLAY_DIR: &str = "replay";
@@ -39,10 +37,9 @@ const REPLAY_DIR: &str = "replay";
 /// Reads the earlier incarnations of the cluster from a snapshot, for a server that has no cluster record, for example
 /// after a disk replacement. The other servers use them to recognize that this server continues their cluster.
 async fn read_incarnations(snapshot: &Arc<SourceSnapshot>) -> Result<Vec<Incarnation>, AppError> {
-    let own = &snapshot.values().await?.all;
-    let entry = own.iter().find_map(|value| serde_json::from_slice::<ClusterEntry>(value).ok());
-    let cluster_id = own.iter().find_map(|value| BootstrapRecord::cluster_in(value));
-    let (epoch, mut lives) = entry.map_or((1, Vec::new()), |entry| (entry.epoch, entry.lives));
+    let values = snapshot.values().await?;
+    let cluster_id = values.cluster_id();
+    let (epoch, mut lives) = values.cluster_entry().map_or((1, Vec::new()), |entry| (entry.epoch, entry.lives));
     if let Some(cluster_id) = cluster_id {
         let mut last = Incarnation { epoch, cluster_id, ..Incarnation::default() };
         last.end_now();
@@ -58,11 +55,7 @@ fn summary_of(built: &BuiltDataDir) -> NewDataSummary {
         revision: built.inspection.revision,
         keys: built.inspection.keys,
         source_members: built.members_before,
-        cleared_alarms: built.cleared_alarms.clone(),
-        dropped: built.dropped,
-        version_note: built.note.clone(),
-        is_auth_enabled: built.inspection.auth_enabled,
-        has_kubernetes_keys: built.inspection.has_kubernetes_keys,
+        contents: review::built_contents(built),
     }
 }
 
@@ -103,7 +96,7 @@ impl RecoveryOperation<'_> {
         let (held, shown) = work.names();
         let built = built.map_err(|failure| failure.to_report().renamed(&held, &shown))?;
 
-        checked.report_on(summary_of(&built), self.config);
+        checked.report_on(summary_of(&built));
         let CheckedRecovery { kind, paths, before, has_data, identity, mut report, .. } = checked;
 
         // Take the safety snapshot only now, so that a failed build leaves no files behind.
@@ -148,7 +141,7 @@ impl RecoveryOperation<'_> {
             return Ok(Vec::new());
         }
 
-        let servers = survivors::published_servers(snapshot).await?;
+        let servers = snapshot.values().await?.published_servers();
         let urls = servers.iter().map(|server| &server.control_url);
         Ok(urls.filter(|url| !self.config.may_have_published(url)).map(ToString::to_string).collect())
     }

@@ -60,12 +60,6 @@ pub struct PublishedServer {
     pub(crate) control_url: ServerUrl,
 }
 
-/// Returns the entries that the servers had published when `snapshot` was taken.
-pub(crate) async fn published_servers(snapshot: &Arc<SourceSnapshot>) -> Result<Vec<PublishedServer>, AppError> {
-    let entries = &snapshot.values().await?.servers;
-    Ok(entries.iter().filter_map(|entry| serde_json::from_slice(entry).ok()).collect())
-}
-
 /// What the other servers have answered.
 #[derive(Default)]
 struct SurveyResult {
@@ -248,7 +242,7 @@ impl RecoveryOperation<'_> {
             return Ok(Vec::new());
         }
 
-        let servers = published_servers(snapshot).await?;
+        let servers = snapshot.values().await?.published_servers();
         let cluster_id = self.provenance.point.as_ref().map(|point| point.timeline.cluster_id.as_str());
         let backup = RestoredData {
             // A time after the end of the archive asks for the newest state too.

@@ -9,11 +9,12 @@ use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorCode};
 use quorate_etcd::external::{ExternalError, ExternalEtcd};
 use quorate_plan::external::history::{EtcdProgress, HistoryPoint, last_rollback};
+use quorate_plan::external::members::voters;
 use quorate_plan::external::problems::Rollback;
 use quorate_plan::snapshot_name::taken_at;
 
 use crate::list::ListedSnapshot;
-use crate::manifest::{ExternalMember, ExternalOrigin, Manifest};
+use crate::manifest::{ExternalOrigin, Manifest};
 use crate::protection::signature;
 use crate::save;
 use crate::save::request::SaveRequest;
@@ -51,12 +52,11 @@ async fn save_once(
         Err(_) if !source.has_quorum => Vec::new(),
         listed => listed?,
     };
-    let voters = listed.into_iter().filter(|member| !member.is_learner && !member.name.is_empty());
     request.external = Some(ExternalOrigin {
         endpoint: source.url.to_string(),
         has_quorum: source.has_quorum,
         raft_index: source.status.report.raft_applied_index,
-        members: voters.map(|member| ExternalMember { name: member.name, peer_urls: member.peer_urls }).collect(),
+        members: voters(&listed),
     });
     if !source.has_quorum {
         request.labels.insert(NO_QUORUM_LABEL.to_owned(), "true".to_owned());

@@ -9,25 +9,24 @@ use std::time::Duration;
 use quorate_base::clock;
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{self, PendingDir};
-use quorate_base::error::AppError;
-use quorate_base::error::ErrorReport;
+use quorate_base::error::{AppError, ErrorCode, ErrorReport};
 use quorate_base::job::{JobControl, blocking};
 use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
-use quorate_plan::history::shortfall::BackupShortfall;
-use quorate_plan::restore::loss::RestoreLoss;
+use quorate_plan::restore::hazards::BackupStanding;
 use quorate_plan::snapshot_name::ENCRYPTED_EXTENSION;
-use quorate_plan::snapshot_select;
 
 use crate::archive::error::ArchiveError;
 use crate::archive::reader::{ArchiveFreshness, ArchiveReader};
 use crate::archive::restore::{ReplayHistory, ReplayOptions, ReplayedSnapshot};
-use crate::catalog::{Catalog, LaterSeals, records};
+use crate::catalog::{Catalog, records};
 use crate::doubt;
 use crate::list::{self, ListedSnapshot, SnapshotStatus};
 use crate::manifest::Manifest;
 pub use crate::progress::FetchStep;
+use crate::provenance::{NamedAs, Provenance};
+use crate::store::folder::{self, FolderName};
 use crate::store::locate::{SearchMatch, SnapshotLocator};
 use crate::store::notice::SearchLog;
 use crate::store::remote::RemoteSnapshot;
@@ -47,8 +46,12 @@ enum ResolvedData {
 /// The data that a name refers to.
 pub struct ResolvedBackup {
     data: ResolvedData,
-    /// The name as the operator has typed it.
+    /// The name as the operator has typed it, without `folder`.
     named: String,
+    /// The folder with its trailing slash, if the name was that of a whole folder or of a moment in it.
+    folder: String,
+    /// Set if the newest state in `folder` is not the newest state that its backups prove to have existed.
+    shortfall: Option<ErrorReport>,
     /// The time that selects the users and roles, if its revision is not enough.
     pinned_time: Option<Moment>,
     snapshot_dir: PathBuf,
@@ -120,187 +123,6 @@ impl FetchedBackup {
     }
 }
 
-/// Where the data of a restore comes from.
-#[derive(Clone, Debug, Default)]
-pub struct Provenance {
-    /// The timeline and revision of the data, if its manifest names a cluster.
-    pub point: Option<ArchivePoint>,
-    /// The end of the history that the data is part of.
-    pub history_end: Option<ArchivePoint>,
-    /// The last revision that this server may share with the data, if that is from another timeline of its cluster ID.
-    pub shared_revision: Option<i64>,
-    pub later: LaterSeals,
-    /// Set if `latest` has selected a snapshot whose data a restore has discarded.
-    pub discarded: Option<ErrorReport>,
-    /// Set if later revisions may also have been written before the time that the operator has named, or if only
-    /// doubtful backups have the newest writes.
-    pub uncertain: Option<ErrorReport>,
-    /// Set if `latest` or `@latest` has selected the data of an external etcd that had lost writes.
-    pub contested: Option<ErrorReport>,
-    /// Says how to give up the other histories, if the data is from one of several.
-    pub choice_note: Option<String>,
-    /// True if that time is after the end of the archive, so that a server may have later revisions from before it.
-    pub is_past_end: bool,
-    /// Names the timeline, its servers, and who began it.
-    pub timeline: Option<String>,
-    /// Like `timeline`, but without the ID. It is only set if the backups have no other history.
-    pub cluster: Option<String>,
-    /// Names the timeline and its servers, and any newer data that `latest` has passed over.
-    pub notes: Vec<String>,
-}
-
-/// The data that a restore brings in, as its plan describes it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(default)]
-pub struct BackupOrigin {
-    /// A name that refers to this data on this server, whatever is saved later.
-    pub name: String,
-    /// The path or URL of the snapshot, or `None` for a moment.
-    pub location: Option<String>,
-    /// For a moment, its time and its revision.
-    pub moment: Option<String>,
-    pub revision: Option<i64>,
-    /// Set if this server's writes differ from the data's after this revision.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub shared_revision: Option<i64>,
-    /// When the snapshot was taken, or when the moment's revision was written, in RFC 3339 format.
-    pub time: Option<String>,
-    /// The ID of the cluster that the data is from, in hexadecimal.
-    pub cluster_id: Option<String>,
-    /// Names the timeline, its servers, and who began it.
-    pub timeline: Option<String>,
-    /// Like `timeline`, but without the ID. It is only set if the backups have no other history.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub cluster: Option<String>,
-    /// True if the requested time is after the end of the archive.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_past_end: bool,
-}
-
-impl BackupOrigin {
-    /// `location` is ignored if `moment` is set.
-    #[must_use]
-    pub fn new(
-        name: String,
-        location: String,
-        moment: Option<String>,
-        manifest: Option<&Manifest>,
-        provenance: &Provenance,
-    ) -> Self {
-        Self {
-            name,
-            location: moment.is_none().then_some(location),
-            moment,
-            revision: provenance.point.as_ref().map(|point| point.revision).or(manifest.map(|found| found.revision)),
-            shared_revision: provenance.shared_revision,
-            time: manifest.map(|manifest| manifest.created.clone()),
-            cluster_id: provenance.point.as_ref().map(|point| point.timeline.cluster_id.clone()),
-            timeline: provenance.timeline.clone(),
-            cluster: provenance.cluster.clone(),
-            is_past_end: provenance.is_past_end,
-        }
-    }
-
-    /// Returns what is lost if this backup replaces the data of the cluster `cluster_id`, which is at `revision`.
-    #[must_use]
-    pub fn loss(&self, cluster_id: &str, revision: i64, keeps_leases: bool) -> RestoreLoss {
-        let is_same_cluster = self.cluster_id.as_deref() == Some(cluster_id);
-        let own = if is_same_cluster { self.shared_revision.or(self.revision) } else { None };
-        RestoreLoss::new(own, revision, !keeps_leases)
-    }
-
-    /// Checks whether `note` only repeats this description.
-    #[must_use]
-    pub fn is_repeated_by(&self, note: &str) -> bool {
-        let origin =
-            self.revision.zip(self.timeline.as_ref()).map(|(revision, timeline)| origin_note(revision, timeline));
-        origin.into_iter().chain(self.moment_note()).any(|repeated| repeated == note)
-    }
-
-    /// Names the data briefly: a moment without its revision, or a snapshot by its name if it is on this server.
-    #[must_use]
-    pub fn short_name(&self) -> &str {
-        if let Some(moment) = &self.moment {
-            return self
-                .revision
-                .and_then(|revision| moment.strip_suffix(&crate::archive::describe::revision_suffix(revision)))
-                .unwrap_or(moment);
-        }
-        self.location.as_ref().filter(|location| !location.starts_with('/')).unwrap_or(&self.name)
-    }
-
-    #[must_use]
-    pub fn moment_note(&self) -> Option<String> {
-        self.moment.as_ref().map(|moment| format!("the source is {moment}"))
-    }
-}
-
-fn origin_note(revision: i64, timeline: &str) -> String {
-    format!("the data is revision {revision} of {timeline}")
-}
-
-impl Provenance {
-    /// Describes the data at `point`. `is_latest` is true if the operator has asked for the newest snapshot.
-    fn of_point(catalog: &Catalog, point: ArchivePoint, is_latest: bool) -> Self {
-        let timeline = catalog.describe_timeline(&point.timeline);
-        let mut notes = vec![origin_note(point.revision, &timeline)];
-        notes.extend(catalog.copy_note(&point));
-        notes.extend(catalog.move_note(&point));
-
-        let mut found = Self {
-            timeline: Some(timeline),
-            cluster: catalog.describe_only_cluster(&point.timeline),
-            contested: if is_latest { catalog.rollback_question(&point) } else { None },
-            choice_note: catalog.choice_note(&point),
-            notes,
-            ..Self::default()
-        };
-
-        if let Some(history) = catalog.history_with(&point.timeline) {
-            let revision = catalog.graph.summary(&history.head).last_revision;
-            found.history_end = Some(ArchivePoint { timeline: history.head.clone(), revision });
-            found.later = catalog.later_seals(&history, &point);
-            if is_latest
-                && catalog.graph.shortfall(&catalog.facts, &history, &point) == Some(BackupShortfall::Discarded)
-            {
-                found.discarded = catalog.shortfall(&history, &point, "the data in the newest snapshot");
-                found.notes.extend(found.discarded.as_ref().map(|report| report.message.clone()));
-            }
-            if is_latest {
-                found.notes.extend(catalog.newer_point_note(&history, &point));
-                found.uncertain = catalog.doubtful_shortfall(&history);
-            }
-        }
-        Self { shared_revision: catalog.shared_revision(&point), point: Some(point), ..found }
-    }
-
-    /// Describes the snapshot that has this manifest, and that the operator has called `named`.
-    #[must_use]
-    pub fn of_snapshot(catalog: &Catalog, manifest: Option<&Manifest>, named: &str) -> Self {
-        let Some(manifest) = manifest else { return Self::default() };
-        let Some(timeline) = catalog.timeline_of(&listed_from(manifest)) else { return Self::default() };
-        let point = ArchivePoint { timeline, revision: manifest.revision };
-        let mut found = Self::of_point(catalog, point, snapshot_select::is_latest(named));
-
-        let mut listed = listed_from(manifest);
-        // The search has already warned about a snapshot whose own manifest is flagged.
-        if doubt::flag(&catalog.facts.marks, &mut listed) {
-            found.notes.extend(listed.manifest.as_ref().and_then(doubt::warning));
-        }
-        found
-    }
-
-    /// Fails if quorate has chosen the data, although an external etcd had lost writes before it.
-    pub fn refuse_contested(&self) -> Result<(), AppError> {
-        self.contested.clone().map_or(Ok(()), |report| Err(report.into()))
-    }
-
-    /// Fails if a time may have selected outdated data.
-    pub fn refuse_uncertain(&self) -> Result<(), AppError> {
-        self.uncertain.clone().map_or(Ok(()), |report| Err(report.into()))
-    }
-}
-
 /// Returns the entry that a listing would have for the snapshot with this manifest.
 #[must_use]
 pub fn listed_from(manifest: &Manifest) -> ListedSnapshot {
@@ -321,9 +143,83 @@ async fn flagged_manifest(object: &RemoteSnapshot, data: &DataDir) -> Option<Man
 }
 
 impl SnapshotLocator {
-    /// Decides which data `named` refers to. It is a path, a URL, the name of a snapshot, or a moment such as `@-15m`.
-    /// `flush` is only awaited for a moment, and should make a running server store its pending changes.
+    /// Decides which data `named` refers to. It is a path, a URL, the name of a snapshot, a moment such as `@-15m`, a
+    /// folder of backups, or a moment in such a folder. `flush` is only awaited for a moment in this server's archive,
+    /// and should make a running server store its pending changes.
     pub async fn resolve(
+        &self,
+        named: &str,
+        flush: impl Future<Output = ArchiveFreshness>,
+    ) -> Result<ResolvedBackup, AppError> {
+        let mut resolved = self.resolve_anywhere(named, flush).await?;
+
+        let mut log = SearchLog::new(self.notify);
+        log.warn(resolved.manifest().and_then(doubt::warning));
+        log.warn(resolved.shortfall.as_ref().map(|shortfall| shortfall.message.clone()));
+        resolved.notes.append(&mut log.notes);
+        Ok(resolved)
+    }
+
+    /// Like [`Self::resolve`], for a restore or an export. The hazards are only in the provenance, and are not logged.
+    pub async fn resolve_with_provenance(
+        &self,
+        named: &str,
+        flush: impl Future<Output = ArchiveFreshness>,
+    ) -> Result<(ResolvedBackup, Provenance), AppError> {
+        let resolved = self.resolve_anywhere(named, flush).await?;
+        let mut provenance = Box::pin(resolved.provenance(self)).await;
+
+        let standing = &mut provenance.standing;
+        standing.doubt = standing.doubt.take().or_else(|| resolved.manifest().and_then(doubt::warning));
+        if let Some(beside) = Box::pin(resolved.standing_beside_file(self)).await {
+            standing.newer = standing.newer.take().or(beside.newer);
+            standing.discarded = standing.discarded.take().or(beside.discarded);
+        }
+        provenance.manifest = resolved.manifest().cloned().map(Box::new);
+        Ok((resolved, provenance))
+    }
+
+    async fn resolve_anywhere(
+        &self,
+        named: &str,
+        flush: impl Future<Output = ArchiveFreshness>,
+    ) -> Result<ResolvedBackup, AppError> {
+        if let Some(name) = FolderName::parse(named) {
+            return Box::pin(self.resolve_in_folder(&name)).await;
+        }
+
+        // A URL that names no snapshot may be a folder without its trailing slash.
+        match Box::pin(self.resolve_in_stores(named, flush)).await {
+            Err(missing) if missing.code() == ErrorCode::SnapshotNotFound && named.starts_with("s3://") => {
+                match Box::pin(self.resolve_in_folder(&FolderName::whole(named))).await {
+                    Err(failure) if failure.code() == ErrorCode::NoGoodSnapshot => Err(missing),
+                    of_folder => of_folder,
+                }
+            }
+            resolved => resolved,
+        }
+    }
+
+    async fn resolve_in_folder(&self, name: &FolderName) -> Result<ResolvedBackup, AppError> {
+        let locator = self.within(name)?;
+        let folder = name.folder.clone();
+
+        // No running server writes to the folder on request.
+        let unflushed = std::future::ready(ArchiveFreshness::Unknown);
+        if let Some(moment) = name.moment.as_ref().filter(|_| !name.is_newest_state()) {
+            return Ok(ResolvedBackup { folder, ..locator.resolve_in_stores(moment, unflushed).await? });
+        }
+
+        let newest = locator.newest_state(&folder).await?;
+        let mut resolved = locator.resolve_in_stores(&newest.name, unflushed).await?;
+        resolved.notes.extend(newest.notes);
+        if let ResolvedData::Snapshot { catalog, .. } = &mut resolved.data {
+            *catalog = Some(Box::new(newest.catalog));
+        }
+        Ok(ResolvedBackup { folder, shortfall: newest.shortfall, ..resolved })
+    }
+
+    async fn resolve_in_stores(
         &self,
         named: &str,
         flush: impl Future<Output = ArchiveFreshness>,
@@ -354,7 +250,6 @@ impl SnapshotLocator {
                 LocatedSnapshot::Remote(there) if catalog.is_none() => flagged_manifest(there, &self.data).await,
                 LocatedSnapshot::Remote(there) => there.manifest().cloned(),
             };
-            log.warn(manifest.as_ref().and_then(doubt::warning));
 
             if let (Some(catalog), Some(listed)) = (&mut catalog, manifest.as_ref().map(listed_from))
                 && !catalog.is_chosen_by(named.rsplit('/').next().unwrap_or(named), &listed)
@@ -366,7 +261,16 @@ impl SnapshotLocator {
         };
 
         let snapshot_dir = self.snapshot_dir().to_path_buf();
-        Ok(ResolvedBackup { data, named: shown, pinned_time, snapshot_dir, is_unseen: log.is_unseen, notes: log.notes })
+        Ok(ResolvedBackup {
+            data,
+            named: shown,
+            folder: String::new(),
+            shortfall: None,
+            pinned_time,
+            snapshot_dir,
+            is_unseen: log.is_unseen,
+            notes: log.notes,
+        })
     }
 }
 
@@ -402,7 +306,7 @@ impl ResolvedBackup {
         match &self.data {
             ResolvedData::Snapshot { located: LocatedSnapshot::Local(path), .. } => path.display().to_string(),
             ResolvedData::Snapshot { located: LocatedSnapshot::Remote(there), .. } => there.url(),
-            ResolvedData::Moment { point, .. } => point.to_string(),
+            ResolvedData::Moment { point, .. } => format!("{}{point}", self.folder),
         }
     }
 
@@ -411,8 +315,8 @@ impl ResolvedBackup {
     #[must_use]
     pub fn exact_name(&self) -> String {
         match &self.pinned_time {
-            Some(time) => time.to_string(),
-            None if self.named.contains('/') => self.location(),
+            Some(time) => format!("{}{time}", self.folder),
+            None if self.named.contains('/') || !self.folder.is_empty() => self.location(),
             None => self.name(),
         }
     }
@@ -430,19 +334,41 @@ impl ResolvedBackup {
 
     /// Finds out where the data comes from. If the stores cannot be listed, the result is less complete.
     pub async fn provenance(&self, locator: &SnapshotLocator) -> Provenance {
+        let found = Box::pin(self.provenance_in_stores(locator)).await;
+        Provenance { uncertain: found.uncertain.clone().or(self.shortfall.clone()), ..found }
+    }
+
+    /// Compares a named file with the other backups in its directory, if that is a copy of a folder of backups.
+    async fn standing_beside_file(&self, locator: &SnapshotLocator) -> Option<BackupStanding> {
+        let Some(LocatedSnapshot::Local(path)) = self.snapshot() else { return None };
+        let dir = path.parent().filter(|dir| !locator.dirs.iter().any(|own| own == dir))?;
+        if !self.folder.is_empty() || self.manifest().is_none() || !folder::has_backups(dir) {
+            return None;
+        }
+
+        let name = FolderName::whole(dir.to_str()?);
+        let catalog = locator.within(&name).ok()?.catalog().await.ok()?;
+        Some(Provenance::of_snapshot_in(&catalog, self.manifest(), false, &name.folder).standing)
+    }
+
+    async fn provenance_in_stores(&self, locator: &SnapshotLocator) -> Provenance {
         let (located, manifest) = match &self.data {
             ResolvedData::Moment { reader, point } => {
                 let moment = crate::archive::local_moment::parse(&self.named).ok();
                 let is_newest =
                     moment.is_some_and(|one| one.position == ArchivePosition::Latest && one.timeline.is_none());
+                let named = NamedAs { folder: &self.folder, is_moment: true, ..NamedAs::default() };
                 return Provenance {
                     contested: if is_newest { reader.catalog.rollback_question(point) } else { None },
                     uncertain: reader.uncertainty(point, &self.named).map(|error| ErrorReport::of(&error)),
                     is_past_end: reader.is_past_end,
-                    ..Provenance::of_point(&reader.catalog, point.clone(), false)
+                    ..Provenance::of_point(&reader.catalog, point.clone(), named)
                 };
             }
             ResolvedData::Snapshot { manifest: None, .. } => return Provenance::default(),
+            ResolvedData::Snapshot { catalog: Some(catalog), .. } if !self.folder.is_empty() => {
+                return Provenance::of_snapshot_in(catalog, self.manifest(), false, &self.folder);
+            }
             ResolvedData::Snapshot { catalog: Some(catalog), .. } => {
                 return Provenance::of_snapshot(catalog, self.manifest(), &self.named);
             }

@@ -14,12 +14,6 @@ pub const REGISTRY_PREFIX: &str = "/registry/";
 /// The start of every value in Kubernetes' protobuf encoding.
 const PROTOBUF_PREFIX: &[u8] = b"k8s\0";
 
-/// The warning that is printed before a restore. After a restore, controllers list each resource separately, so they
-/// briefly act on a mix of two states.
-pub const STOP_CONTROLLERS: &str = "this is Kubernetes data. Stop kube-controller-manager, kube-scheduler and all operators first, \
-    because running controllers can delete restored Pods and PersistentVolumeClaims. After the restore, restart the API servers, and then \
-    start the controllers again";
-
 /// The warning to stop the controllers, for a stopped server whose data has just been replaced.
 pub const STOP_CONTROLLERS_BEFORE_START: &str = "this is Kubernetes data. Stop kube-controller-manager, kube-scheduler and all \
     operators before you start quorate, because running controllers can delete restored Pods and PersistentVolumeClaims. Then restart \

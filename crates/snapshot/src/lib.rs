@@ -52,6 +52,7 @@ pub mod manifest;
 pub mod pinned_database;
 mod progress;
 pub mod protection;
+pub mod provenance;
 pub mod save;
 pub mod share;
 pub mod status;

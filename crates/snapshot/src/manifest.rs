@@ -18,6 +18,7 @@ use quorate_pki::backup::{BackupRecipient, BackupSignature, KeyId, TokenKey};
 use quorate_pki::seal::SealedCaBundle;
 use quorate_plan::archive::users::AuthVersion;
 use quorate_plan::cluster_record::MemberIdentity;
+use quorate_plan::external::members::ExternalMember;
 use quorate_plan::retention::ScheduleSlot;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -186,14 +187,6 @@ pub struct ExternalOrigin {
     pub raft_index: u64,
     /// The voting members.
     pub members: Vec<ExternalMember>,
-}
-
-/// A voting member of an external etcd.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ExternalMember {
-    pub name: String,
-    pub peer_urls: Vec<String>,
 }
 
 /// Treats a malformed seal, or a seal from a newer version, as absent, so that the rest of the manifest can still be

@@ -22,7 +22,7 @@ use crate::cli::etcd::restore_driver::{
 use crate::cli::etcd_snapshot::context;
 use crate::cli::moment::MomentFlags;
 use crate::cli::output::{OutputFormat, Verbosity, plural};
-use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanText, PlannedLoss, sentence_list};
+use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanOutline, PlanText, PlannedLoss, sentence_list};
 use crate::cli::restore::RestoreArgs;
 use crate::cli::{confirm, interrupt, output, server_table, timeline_record};
 
@@ -149,13 +149,13 @@ pub(super) fn run(
     }
 
     let (plan, awaited) = driver::start(target, &RestoreRequest { dry_run: false, ..request }, invocation)?;
-    let mut text = PlanText::default();
-    text.sentence(&format!("Restoring {}", describe_data(&plan, None)));
-    add_origin_and_notes(&mut text, &plan);
+    let mut body = PlanText::default();
     if output::is_verbose() {
-        text.sentence(&format!("The cluster will continue from revision {}", plan.revision));
+        body.sentence(&format!("The cluster will continue from revision {}", plan.revision));
     }
-    output::print_stderr(&text.0);
+    let headline = format!("Restoring {}", describe_data(&plan, None));
+    let outline = PlanOutline { headline, origin: plan.origin.as_ref(), body, notes: plan.notes_with_kinds() };
+    output::print_stderr(&outline.render());
 
     let exit = wait_and_report(target, args, awaited, "Restored the data")?;
     if plan.disables_auth {
@@ -260,18 +260,6 @@ fn describe_data(plan: &RestorePlan, keys: Option<u64>) -> String {
     }
 }
 
-fn add_origin_and_notes(text: &mut PlanText, plan: &RestorePlan) {
-    plan.origin.iter().for_each(|origin| text.origin(origin));
-
-    let verbose_notes = driver::verbose_notes(plan);
-    for note in &plan.notes {
-        let is_repeated = plan.origin.as_ref().is_some_and(|origin| origin.is_repeated_by(note));
-        if !is_repeated && (output::is_verbose() || !verbose_notes.contains(note)) {
-            text.note(note);
-        }
-    }
-}
-
 /// Formats the plan of a dry run or a prompt.
 fn format_plan(plan: &RestorePlan) -> String {
     let nodes = |role| plan.servers.iter().filter(move |server| server.role == role).map(|server| server.node.clone());
@@ -279,26 +267,17 @@ fn format_plan(plan: &RestorePlan) -> String {
     let mut servers: Vec<String> = nodes(RestoreRole::Restores).chain(sharing.running).collect();
     servers.sort();
 
-    let mut text = PlanText::default();
-    text.sentence(&format!("Restore {} to {}", sentence_list(&servers), describe_data(plan, Some(plan.keys))));
-    add_origin_and_notes(&mut text, plan);
+    let headline = format!("Restore {} to {}", sentence_list(&servers), describe_data(plan, Some(plan.keys)));
+
+    let mut body = PlanText::default();
     if let Some(loss) = plan.loss {
-        text.loss(&PlannedLoss { loss, discards: plan.discards.as_ref(), is_serving: true }, plan.dropped.leases > 0);
+        body.loss(&PlannedLoss { loss, discards: plan.discards.as_ref(), is_serving: true, replaces_data: true });
     }
+    body.sentence(driver::effect_on_clients(plan));
+    body.excluded(&nodes(RestoreRole::Excluded).collect::<Vec<_>>());
 
-    text.sentence(driver::effect_on_clients(plan));
-    text.excluded(&nodes(RestoreRole::Excluded).collect::<Vec<_>>());
-    if !sharing.stopped.is_empty() {
-        text.note(&format!(
-            "stopped servers load the restored data when they start: {}",
-            sentence_list(&sharing.stopped)
-        ));
-    }
-
-    if output::is_verbose() {
-        text.0 += &format_details(plan);
-    }
-    text.0
+    let text = PlanOutline { headline, origin: plan.origin.as_ref(), body, notes: driver::notes_of(plan) }.render();
+    if output::is_verbose() { text + &format_details(plan) } else { text }
 }
 
 /// Formats the sizes and the revision of a plan as a labelled table, with one row for each server.

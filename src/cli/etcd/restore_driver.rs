@@ -9,7 +9,7 @@ use quorate_api::client::ControlTarget;
 use quorate_api::endpoints;
 use quorate_api::members::MemberRole;
 use quorate_api::restore_all::{
-    DecideRequest, RestoreOutcome, RestorePlan, RestoreRequest, RestoreRole, SharingServers, bump_note,
+    DecideRequest, RestoreOutcome, RestorePlan, RestoreRequest, RestoreRole, SharingServers,
 };
 use quorate_api::status::{Reachability, ServerStatus};
 use quorate_base::clock;
@@ -19,10 +19,12 @@ use quorate_base::error::{
 use quorate_base::job::JobControl;
 use quorate_base::text::escape_control;
 use quorate_plan::command::{CliInvocation, advise, listed};
+use quorate_plan::restore::note::{NoteKind, PlanNote};
 use quorate_plan::restore_vote::{RestoreDecision, VoteStalled};
 use quorate_plan::timeout;
 
 use crate::cli::etcd::progress::RestoreProgressDisplay;
+use crate::cli::plan_text::sentence_list;
 use crate::cli::progress::{ProgressDisplay, shows_steps};
 use crate::cli::request::{call_server, runtime};
 use crate::cli::silence::SilenceTimer;
@@ -201,7 +203,7 @@ pub(in crate::cli) fn request_dry_run(
         complete => complete,
     };
     if planned.loss.is_some_and(|loss| loss.revisions.is_some()) {
-        planned.notes.insert(0, LATER_WRITES_NOTE.to_owned());
+        planned.prepend_notes([NoteKind::Detail.note(LATER_WRITES_NOTE)]);
     }
     Ok(planned)
 }
@@ -215,10 +217,14 @@ pub(in crate::cli) const fn effect_on_clients(plan: &RestorePlan) -> &'static st
     }
 }
 
-/// Returns the notes of `plan` that its sentences about the loss and the clients already cover.
-pub(in crate::cli) fn verbose_notes(plan: &RestorePlan) -> Vec<String> {
-    let bump = plan.bumped_revision.map(|after| bump_note(plan.revision, after));
-    bump.into_iter().chain([LATER_WRITES_NOTE.to_owned()]).collect()
+/// Returns the notes of `plan`, and names the stopped servers of a shared database.
+pub(in crate::cli) fn notes_of(plan: &RestorePlan) -> Vec<PlanNote> {
+    let mut notes = plan.notes_with_kinds();
+    if let Some(sharing) = plan.sharing.as_ref().filter(|sharing| !sharing.stopped.is_empty()) {
+        let stopped = sentence_list(&sharing.stopped);
+        notes.push(format!("stopped servers load the restored data when they start: {stopped}").into());
+    }
+    notes
 }
 
 /// Waits until the servers have committed or rolled back the restore. Returns the decision, and the reason for a

@@ -25,20 +25,24 @@ use quorate_base::{durable, environment, shell};
 use quorate_config::s3::S3Config;
 use quorate_config::{Config, OptionOrigin, RawOptions, options, s3};
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::restore::hazards::{BackupReview, RestoreTarget, RestoredContents};
 use quorate_plan::restore::intent::{RestoreEntrance, RestoreOverride};
+use quorate_plan::restore::note::PlanNote;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_recovery::backup_plan;
 use quorate_recovery::isolated_etcd::IsolatedProgram;
+use quorate_recovery::review::{self, ReviewedBackup, StoredValues};
 use quorate_recovery::{export, retired};
 use quorate_services::snapshots::archive::moments::FLUSH_TIMEOUT;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::archive::restore::ReplayHistory;
 use quorate_snapshot::external::ONE_SHOT_NODE;
-use quorate_snapshot::fetch::{FetchOptions, FetchStep, FetchedBackup, Provenance, ScratchDir};
+use quorate_snapshot::fetch::{FetchOptions, FetchStep, FetchedBackup, ResolvedBackup, ScratchDir};
 use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::manage::stores::SnapshotStores;
 use quorate_snapshot::manifest::{METADATA_DIR, Manifest};
 use quorate_snapshot::protection::keyring;
+use quorate_snapshot::provenance::{BackupOrigin, Provenance};
 use quorate_snapshot::store::locate::{SearchScope, SnapshotLocator};
 use quorate_snapshot::store::s3::credentials::CREDENTIALS_TIMEOUT;
 use quorate_snapshot::store::s3::store::S3Store;
@@ -104,6 +108,11 @@ pub(in crate::cli) struct DownloadedSnapshot {
     pub(in crate::cli) shown: String,
     /// The manifest, if the snapshot was downloaded or replayed.
     pub(in crate::cli) manifest: Option<Manifest>,
+    /// Describes the backup. It only has a name, unless the backup was fetched for a restore or an export.
+    pub(in crate::cli) origin: BackupOrigin,
+    pub(in crate::cli) provenance: Provenance,
+    /// The notes about the choice of the backup that have not been printed.
+    pub(in crate::cli) notes: Vec<String>,
     source: SnapshotSource,
     _dir: Option<ScratchDir>,
 }
@@ -115,8 +124,8 @@ struct FetchRequest<'a> {
     /// A temporary file is created next to this path, or else in the system's temporary directory.
     near: Option<&'a Path>,
     history: ReplayHistory,
-    /// Whether to print where the data comes from.
-    shows_origin: bool,
+    /// Whether to find out where the data comes from, and to leave the notes to the caller.
+    is_reviewed: bool,
     /// Whether to fail if `latest` selects data that a restore has discarded.
     refuses_discarded: bool,
     /// Whether to fail if a time may select outdated data.
@@ -124,6 +133,15 @@ struct FetchRequest<'a> {
 }
 
 impl DownloadedSnapshot {
+    /// Returns the hazards of restoring this backup as `contents`, followed by the notes about its choice.
+    pub(in crate::cli) fn all_notes(&self, review: &BackupReview, contents: &RestoredContents) -> Vec<PlanNote> {
+        review.notes(contents).into_iter().chain(self.notes.iter().cloned().map(PlanNote::from)).collect()
+    }
+
+    pub(in crate::cli) fn reviewed_origin(&self, review: &BackupReview) -> BackupOrigin {
+        BackupOrigin { is_own: review.is_own(), ..self.origin.clone() }
+    }
+
     /// Returns the result of reading this snapshot unchanged. If it shows that the snapshot is corrupt, records that
     /// first.
     pub(in crate::cli) fn record_if_corrupt<T>(&self, result: Result<T, impl Into<AppError>>) -> Result<T, AppError> {
@@ -333,15 +351,15 @@ impl SnapshotContext {
         self.fetch_from(StoreSelection::default(), named, near)
     }
 
-    /// Like `fetch`, but also prints where the data comes from, and any newer data that `latest` has passed over.
+    /// Like `fetch`, but also finds out where the data comes from, for [`Self::review`].
     pub(in crate::cli) fn fetch_for_export(&self, named: &str, near: &Path) -> Result<DownloadedSnapshot, AppError> {
-        self.fetch_as(named, &FetchRequest { near: Some(near), shows_origin: true, ..FetchRequest::default() })
+        self.fetch_as(named, &FetchRequest { near: Some(near), is_reviewed: true, ..FetchRequest::default() })
     }
 
     /// Like `fetch_for_export`, but fails if `latest` selects data that a restore has discarded.
     pub(in crate::cli) fn fetch_for_restore(&self, named: &str, near: &Path) -> Result<DownloadedSnapshot, AppError> {
         let request =
-            FetchRequest { near: Some(near), shows_origin: true, refuses_discarded: true, ..FetchRequest::default() };
+            FetchRequest { near: Some(near), is_reviewed: true, refuses_discarded: true, ..FetchRequest::default() };
         self.fetch_as(named, &request)
     }
 
@@ -364,16 +382,20 @@ impl SnapshotContext {
         let data = &self.stores.data;
         let given = Path::new(named);
 
-        if let Some(warning) = retired::wrong_data_warning(data, given) {
-            output::print_stderr(&format!("quorate: warning: {}\n", escape_control(&warning)));
+        let doubt = retired::wrong_data_warning(data, given);
+        if let Some(warning) = doubt.as_ref().filter(|_| !request.is_reviewed) {
+            output::print_stderr(&format!("quorate: warning: {}\n", escape_control(warning)));
         }
-        if let Some(retired) = retired::named(data, given) {
-            return self.export_data_dir(&retired, export::retired_member(data, &retired)?);
-        }
-        if given.is_dir()
-            && let Some(member) = export::copied_member(data, given)?
-        {
-            return self.export_data_dir(given, member);
+
+        let old_data = match retired::named(data, given) {
+            Some(retired) => Some((export::retired_member(data, &retired)?, retired)),
+            None if given.is_dir() => export::copied_member(data, given)?.map(|member| (member, given.to_path_buf())),
+            None => None,
+        };
+        if let Some((member, path)) = old_data {
+            let mut exported = self.export_data_dir(&path, member)?;
+            exported.provenance.standing.doubt = doubt;
+            return Ok(exported);
         }
 
         let locator = self.locator(request.which);
@@ -389,41 +411,85 @@ impl SnapshotContext {
             Ok(ScratchDir { path, pending: Some(dir) })
         };
 
-        let (fetched, origin) = block_on(async {
-            let (resolved, origin) = if request.refuses_discarded {
-                let intent = backup_plan::intent(RestoreEntrance::Restore, named, self.accepted);
-                let (resolved, origin) = backup_plan::resolve(&locator, named, intent, flush).await?;
-                backup_plan::check_not_discarded(intent, &origin, &resolved.name())?;
-                (resolved, origin)
-            } else {
-                let resolved = locator.resolve(named, flush).await?;
-                let origin =
-                    if request.shows_origin { resolved.provenance(&locator).await } else { Provenance::default() };
-                origin.refuse_contested()?;
-                (resolved, origin)
-            };
-            if request.refuses_uncertain && resolved.snapshot().is_none() {
-                resolved.provenance(&locator).await.refuse_uncertain()?;
-            }
+        let (fetched, exact_name, mut provenance) = block_on(async {
+            let (resolved, provenance) = self.resolve(&locator, named, request, flush).await?;
+            let exact_name = resolved.exact_name();
 
             let bar: Mutex<Option<ProgressDisplay>> = Mutex::new(None);
             let job = JobControl::default().reporting_to(Arc::new(move |step, done, all| {
                 bar.lock().get_or_insert_with(|| ProgressDisplay::new(step)).set(done, all);
             }));
             let options = FetchOptions { history: request.history, job, ..FetchOptions::default() };
-            Ok::<_, AppError>((resolved.fetch(&options, scratch).await?, origin.notes))
+            Ok::<_, AppError>((resolved.fetch(&options, scratch).await?, exact_name, provenance))
         })??;
 
         let FetchedBackup { path, manifest, shown, summary, notes, source, scratch, .. } = fetched;
-        if let Some(summary) = summary {
-            output::print_note(&format!("quorate: using {summary}\n"));
-        }
-        for note in origin.iter().chain(&notes) {
-            output::print_stderr(&format!("quorate: note: {}\n", escape_control(note)));
+        let origin = BackupOrigin::new(exact_name, shown.clone(), summary, manifest.as_ref(), &provenance);
+        provenance.manifest = manifest.clone().map(Box::new);
+        provenance.standing.doubt = provenance.standing.doubt.take().or(doubt);
+
+        let mut notes = [provenance.notes.clone(), notes].concat();
+        if !request.is_reviewed {
+            if let Some(summary) = &origin.moment {
+                output::print_note(&format!("quorate: using {summary}\n"));
+            }
+            for note in notes.drain(..) {
+                output::print_stderr(&format!("quorate: note: {}\n", escape_control(&note)));
+            }
         }
 
         let manifest = if scratch.is_some() { manifest } else { None };
-        Ok(DownloadedSnapshot { path, shown, manifest, source, _dir: scratch })
+        Ok(DownloadedSnapshot { path, shown, manifest, origin, provenance, notes, source, _dir: scratch })
+    }
+
+    /// Finds the backup `named`, and applies the refusals that `request` asks for.
+    async fn resolve(
+        &self,
+        locator: &SnapshotLocator,
+        named: &str,
+        request: &FetchRequest<'_>,
+        flush: impl Future<Output = ArchiveFreshness>,
+    ) -> Result<(ResolvedBackup, Provenance), AppError> {
+        if request.refuses_discarded {
+            let intent = backup_plan::intent(RestoreEntrance::Restore, named, self.accepted);
+            let (resolved, provenance) = backup_plan::resolve(locator, named, intent, flush).await?;
+            backup_plan::check_not_discarded(intent, &provenance, &resolved.name())?;
+            return Ok((resolved, provenance));
+        }
+
+        if request.is_reviewed {
+            let (resolved, mut provenance) = locator.resolve_with_provenance(named, flush).await?;
+            provenance.refuse_contested()?;
+            provenance.notes.extend(provenance.uncertain.take().map(|doubt| doubt.message));
+            return Ok((resolved, provenance));
+        }
+
+        let resolved = locator.resolve(named, flush).await?;
+        if request.refuses_uncertain && resolved.snapshot().is_none() {
+            resolved.provenance(locator).await.refuse_uncertain()?;
+        }
+        Ok((resolved, Provenance::default()))
+    }
+
+    /// Collects the facts for the warnings about `backup`, which is open as `file`.
+    pub(in crate::cli) fn review(
+        &self,
+        backup: &DownloadedSnapshot,
+        file: &SnapshotFile,
+        target: RestoreTarget,
+    ) -> Result<BackupReview, AppError> {
+        let reviewed = ReviewedBackup {
+            config: &self.config,
+            target,
+            locator: &self.locator(StoreSelection::default()),
+            provenance: &backup.provenance,
+            cas: None,
+            is_unused: None,
+            // A serving cluster is the usual source of an export.
+            asks_servers: target != RestoreTarget::File,
+            had_auth: None,
+        };
+        block_on(review::review(&reviewed, async { StoredValues::read(file).ok() }))
     }
 
     /// Like `fetch_from`, but a moment also has the earlier versions of its keys if `needs_history` is true.
@@ -480,6 +546,9 @@ impl SnapshotContext {
             shown: path.display().to_string(),
             path: database,
             manifest: None,
+            origin: BackupOrigin { name: path.display().to_string(), ..BackupOrigin::default() },
+            provenance: Provenance::default(),
+            notes: Vec::new(),
             source: SnapshotSource::Unlisted,
             _dir: Some(dir.into()),
         })

@@ -1,34 +1,51 @@
 //! Implements `quorate etcd-snapshot export`, which writes a snapshot in etcd's own format for other tools to restore.
 
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _, PendingFile};
 use quorate_base::error::{AppError, AppExitCode, OutOfSpace, diagnostic};
 use quorate_base::text::{escape_control, format_bytes};
-use quorate_base::{durable, host, shell};
+use quorate_base::{clock, durable, host, shell};
+use quorate_plan::restore::hazards::{RestoreTarget, RestoredContents};
+use quorate_plan::revision::RevisionBump;
+use quorate_recovery::build::DroppedLeases;
+use quorate_recovery::bumped_snapshot::{SnapshotBump, bump_copy};
+use quorate_recovery::review;
 use quorate_snapshot::file::TRAILER_BYTES;
+use quorate_snapshot::inspect::summary::DatabaseSummary;
 use quorate_snapshot::verify::{self, VerifyError, VerifyOptions};
 
 use crate::cli::etcd_snapshot::context::SnapshotContext;
+use crate::cli::etcd_snapshot::restore_build::print_source;
 use crate::cli::output;
 use crate::cli::progress::ProgressDisplay;
 
 /// Write a snapshot as a plain file that k3s, RKE2, Talos or etcdutl can restore
 ///
 /// The snapshot is downloaded, decrypted and decompressed if necessary, and the new file is verified.
+///
+/// Those tools restore the snapshot's old revision, so clients that watch keys would miss changes. Add --bump-revision
+/// if the file will replace the data of a cluster.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   quorate etcd-snapshot export latest ./snapshot.db
-  quorate etcd-snapshot export s3://backups/prod/latest ./snapshot.db")]
+  quorate etcd-snapshot export s3://backups/prod/ ./snapshot.db --bump-revision")]
 pub(super) struct ExportArgs {
-    /// Snapshot name, `latest`, base name, path (anything with a /), `s3://BUCKET/KEY`, or a moment such as `@-15m`
+    /// Snapshot name, `latest`, base name, path (anything with a /), `s3://BUCKET/KEY`, a moment such as `@-15m`, or a
+    /// folder such as `s3://BUCKET/FOLDER/`
     #[arg(value_name = "SNAPSHOT")]
     snapshot: String,
     /// File to write. It must not exist yet
     #[arg(value_name = "FILE")]
     file: PathBuf,
+    /// Raise the revision above every earlier revision, and drop the leases, as `quorate restore` does
+    #[arg(long)]
+    bump_revision: bool,
+    /// With --bump-revision, keep the leases and their keys
+    #[arg(long, requires = "bump_revision")]
+    keep_leases: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +72,8 @@ pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExi
         return got.record_if_corrupt(Err(VerifyError::NoHash(snapshot.path)));
     }
 
+    let review = context.review(&got, &snapshot, RestoreTarget::File)?;
+
     let size = snapshot.database_size + TRAILER_BYTES;
     OutOfSpace::check("the exported snapshot", size, host::free_bytes(dir), dir, "free some space there")?;
 
@@ -63,21 +82,43 @@ pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExi
     durable::copy(&snapshot.database, &file, &mut |done| progress.set(done, size)).on("write", &out)?;
     durable::sync(&file, &out)?;
 
-    let verified = verify::verify(draft.path(), VerifyOptions::default(), &mut |_, _| ControlFlow::Continue(()));
-    drop(progress);
+    // Verify the copy before any edit, because a new checksum would hide that the source is damaged.
     let draft_path = draft.path().display().to_string();
-    let verified =
-        got.record_if_corrupt(verified).map_err(|failure| failure.to_report().renamed(&draft_path, &got.shown))?;
+    let mut summary = got
+        .record_if_corrupt(summary_of(draft.path()))
+        .map_err(|failure| failure.to_report().renamed(&draft_path, &got.shown))?;
 
+    let mut dropped = DroppedLeases::default();
+    if args.bump_revision {
+        let bump = RevisionBump::choose(None, 0, clock::now());
+        let how = SnapshotBump { revision: summary.revision, bump, keeps_leases: args.keep_leases };
+        dropped = bump_copy(&snapshot, &durable::open_read_write(draft.path())?, &out, how)?;
+        summary = summary_of(draft.path())?;
+    }
+    drop(progress);
+
+    let size = file.metadata().on("stat", &out)?.len();
     if draft.publish(&out)?.is_some() {
         return Err(FileExists(out).into());
     }
 
-    let path = escape_control(&shell::quote_path(&out));
-    let inspection = &verified.inspection;
-    output::print_result(&format!("{path}: {}, revision {}, verified\n", format_bytes(size), inspection.revision))?;
+    let predicted = review::predicted_contents(&summary, dropped, None)?;
+    let contents = RestoredContents { keeps_revision: !args.bump_revision, ..predicted };
+    print_source(&got.reviewed_origin(&review), got.all_notes(&review, &contents));
 
-    if snapshot.is_encrypted {
+    let path = escape_control(&shell::quote_path(&out));
+    output::print_result(&format!("{path}: {}, revision {}, verified\n", format_bytes(size), summary.revision))?;
+    print_file_warnings(&summary, snapshot.is_encrypted);
+    output::print_note(&restore_steps(context, &path, args.bump_revision));
+    Ok(AppExitCode::Done)
+}
+
+fn summary_of(path: &Path) -> Result<DatabaseSummary, VerifyError> {
+    Ok(verify::verify(path, VerifyOptions::default(), &mut |_, _| ControlFlow::Continue(()))?.inspection)
+}
+
+fn print_file_warnings(inspection: &DatabaseSummary, was_encrypted: bool) {
+    if was_encrypted {
         output::print_note("quorate: this file is not encrypted, so delete it once you no longer need it\n");
     }
     if inspection.is_empty() {
@@ -89,6 +130,25 @@ pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExi
              `quorate etcd-snapshot restore` repairs it\n",
         );
     }
+}
+
+/// Says how to restore the file at `path`. The steps for a Kubernetes distribution need a bumped file.
+fn restore_steps(context: &SnapshotContext, path: &str, is_bumped: bool) -> String {
+    if is_bumped {
+        return format!(
+            "The file is not encrypted. To restore it with k3s, or with RKE2 in its place:\n  \
+             1. Stop the service on ALL servers.\n  \
+             2. Run this on one server, and then start its service:\n       \
+             k3s server --cluster-reset --etcd-s3=false --cluster-reset-restore-path={path}\n       \
+             rke2 server --cluster-reset --etcd-s3=false --cluster-reset-restore-path={path}\n  \
+             3. On each other server, move /var/lib/rancher/k3s/server/db aside, and\n     \
+             start its service. For RKE2, that is /var/lib/rancher/rke2/server/db.\n\
+             k3s and RKE2 also need the cluster's original token, which is not in the snapshot.\n\
+             With Talos, wipe etcd on ALL control plane nodes, and then bootstrap one of them:\n       \
+             talosctl -n NODE reset --graceful=false --reboot --system-labels-to-wipe=EPHEMERAL\n       \
+             talosctl -n NODE bootstrap --recover-from={path}\n"
+        );
+    }
 
     let own = match context.config.external {
         Some(_) => format!("quorate etcd-snapshot restore {path} --members-out ./restored"),
@@ -98,14 +158,10 @@ pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExi
         }
         None => format!("quorate restore {path}"),
     };
-    output::print_note(&format!(
+    format!(
         "The file is not encrypted. Restore it with the tool that manages your etcd:\n  \
          {own}\n  \
-         k3s server --cluster-reset --etcd-s3=false --cluster-reset-restore-path={path}\n  \
-         rke2 server --cluster-reset --etcd-s3=false --cluster-reset-restore-path={path}\n  \
-         talosctl -n NODE bootstrap --recover-from={path}\n  \
          etcdutl snapshot restore {path} --data-dir DIR\n\
-         k3s and RKE2 also need the cluster's original token, which is not in the snapshot.\n"
-    ));
-    Ok(AppExitCode::Done)
+         For k3s, RKE2 or Talos, export it again with --bump-revision, which also prints their steps.\n"
+    )
 }

@@ -50,7 +50,8 @@ impl MemberSteps<'_> {
 
         let _ = write!(
             text,
-            "4. Start etcd on all members with its usual flags, but without\n   --force-new-cluster. {start}\n\n\
+            "4. Start etcd on these members with its usual flags, but without\n   --force-new-cluster. {start}\n   \
+             Any member that is not listed in step 3 must stay stopped, because it\n   would serve the old data.\n\n\
              To go back, repeat step 1, run this on each member, and repeat step 4:\n      \
              mv -T \"${{DATA:?}}/member\" {rejected} && mv -T {old} \"$DATA/member\"\n"
         );

@@ -15,6 +15,7 @@ mod export;
 mod keys;
 mod ls;
 mod ls_table;
+pub(super) mod member_list;
 mod member_steps;
 mod one_shot;
 mod output_dir;
@@ -200,7 +201,7 @@ pub(super) fn run(given: &RawOptions, args: &EtcdSnapshotArgs) -> Result<AppExit
         SnapshotVerb::Release(args) => delete::hold(&context()?, args, false),
         SnapshotVerb::Verify(args) => verify::run(&config, &given, &context()?, args),
         SnapshotVerb::Status(args) => status::run(&context()?, args),
-        SnapshotVerb::Restore(args) => restore::run(&context()?, args),
+        SnapshotVerb::Restore(args) => restore::run(&context()?, &given, args),
         SnapshotVerb::Export(args) => export::run(&context()?, args),
         SnapshotVerb::S3Check(args) => s3_check::run(&context()?, args),
         SnapshotVerb::Get(args) => browse::get(&context()?, args),

@@ -8,12 +8,14 @@ use quorate_base::error::{AppError, AppExitCode, diagnostic};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_base::version::EtcdVersion;
 use quorate_boltdb::membership::{InitialMembership, MembershipError};
+use quorate_config::RawOptions;
 use quorate_plan::archive::moment::is_moment;
 use quorate_recovery::build::DataDirSpec;
 
 use crate::cli::etcd_snapshot::context::SnapshotContext;
-use crate::cli::etcd_snapshot::restore_build::DataDirBuilder;
-use crate::cli::etcd_snapshot::restore_members::{self, MemberUrls, MembersRestore};
+use crate::cli::etcd_snapshot::member_list::parse_initial_cluster;
+use crate::cli::etcd_snapshot::restore_build::{self, DataDirBuilder};
+use crate::cli::etcd_snapshot::restore_members::{MembersBuild, MembersRestore};
 use crate::cli::moment::MomentFlags;
 use crate::cli::output;
 
@@ -32,11 +34,12 @@ To restore this server or its cluster instead:
 Examples:
   quorate etcd-snapshot restore latest --members-out ./restored
   quorate etcd-snapshot restore latest --data-dir-out /var/lib/etcd
-  quorate etcd-snapshot restore s3://backups/prod/latest --data-dir-out ./etcd
+  quorate etcd-snapshot restore s3://backups/prod/ --data-dir-out ./etcd
   quorate etcd-snapshot restore ./snapshot.db --data-dir-out ./m1 --name m1 \\
       --initial-cluster m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380")]
 pub(super) struct RestoreDataDirArgs {
-    /// Snapshot name, `latest`, base name, path (anything with a /), `s3://BUCKET/KEY`, or a moment such as `@-15m`
+    /// Snapshot name, `latest`, base name, path (anything with a /), `s3://BUCKET/KEY`, a moment such as `@-15m`, or a folder
+    /// such as `s3://BUCKET/FOLDER/`
     #[arg(value_name = "SNAPSHOT", required_unless_present = "moment", conflicts_with = "moment")]
     snapshot: Option<String>,
     #[command(flatten)]
@@ -44,7 +47,7 @@ pub(super) struct RestoreDataDirArgs {
     /// Output directory. If it exists, it must be empty (lost+found and hidden files are ignored)
     #[arg(long, value_name = "DIR", required_unless_present = "members_out")]
     data_dir_out: Option<PathBuf>,
-    /// Build a directory for each member of the snapshot's cluster in DIR, and print the steps to put them in place
+    /// Build a directory for each member in DIR, and print the steps to put them in place
     #[arg(long, value_name = "DIR", conflicts_with_all = ["data_dir_out", "name", "initial_advertise_peer_urls", "initial_cluster_token"])]
     members_out: Option<PathBuf>,
     /// With --members-out, also restore leases and their keys
@@ -53,8 +56,8 @@ pub(super) struct RestoreDataDirArgs {
     /// Name of the member that will use the directory
     #[arg(long, default_value = "default")]
     name: String,
-    /// All members of the new cluster, as NAME=URL,NAME=URL [default: `default=http://localhost:2380`, or the
-    /// snapshot's members with --members-out]
+    /// All members of the new cluster, as NAME=URL,NAME=URL [default: `default=http://localhost:2380`, or etcd's
+    /// current members with --members-out]
     #[arg(long)]
     initial_cluster: Option<String>,
     /// Peer URLs of this member, which must match --initial-cluster
@@ -79,7 +82,7 @@ pub(super) struct RestoreDataDirArgs {
 }
 
 impl RestoreDataDirArgs {
-    fn for_all_members<'a>(&'a self, snapshot: &'a str) -> Result<MembersRestore<'a>, RestoreArgsError> {
+    fn for_all_members<'a>(&'a self, snapshot: &'a str) -> Result<MembersRestore<'a>, AppError> {
         Ok(MembersRestore {
             snapshot,
             out: self.members_out.as_deref().unwrap_or(std::path::Path::new(".")),
@@ -89,7 +92,6 @@ impl RestoreDataDirArgs {
             skip_hash: self.skip_hash_check,
             allow_empty: self.allow_empty,
             keeps_leases: self.keep_leases,
-            prints_steps: true,
         })
     }
 
@@ -108,10 +110,6 @@ fn parse_etcd_version(text: &str) -> Result<EtcdVersion, String> {
 /// The arguments are invalid or contradict each other.
 #[derive(Debug, thiserror::Error)]
 enum RestoreArgsError {
-    #[error("--initial-cluster: `{0}` is not in the form NAME=URL")]
-    Entry(String),
-    #[error("--initial-cluster: {0} is not a URL such as http://10.0.0.1:2380")]
-    Url(String),
     #[error("--initial-cluster does not contain {0}")]
     NoSuchMember(String),
     #[error("--initial-advertise-peer-urls must match the URLs of {name} in --initial-cluster, which are {expected}")]
@@ -122,44 +120,31 @@ enum RestoreArgsError {
 
 diagnostic!(RestoreArgsError => InvalidMembership("quorate etcd-snapshot restore --help"));
 
-fn parse_initial_cluster(text: &str) -> Result<Vec<MemberUrls>, RestoreArgsError> {
-    let mut members: Vec<MemberUrls> = Vec::new();
-    for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-        let (name, url) = entry.split_once('=').ok_or_else(|| RestoreArgsError::Entry(escape_control(entry)))?;
-        let is_url = url.split_once("://").is_some_and(|(scheme, rest)| {
-            ["http", "https", "unix", "unixs"].contains(&scheme)
-                && !rest.is_empty()
-                && !rest.contains('/')
-                && (scheme.starts_with("unix")
-                    || rest.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()))
-        });
-        if !is_url {
-            return Err(RestoreArgsError::Url(escape_control(url)));
-        }
-        match members.iter_mut().find(|(known, _)| known == name) {
-            Some((_, urls)) => urls.push(url.to_owned()),
-            None => members.push((name.to_owned(), vec![url.to_owned()])),
-        }
-    }
-    Ok(members)
-}
-
-fn parse_membership(args: &RestoreDataDirArgs) -> Result<InitialMembership, RestoreArgsError> {
+fn parse_membership(args: &RestoreDataDirArgs) -> Result<InitialMembership, AppError> {
     let members = parse_initial_cluster(args.initial_cluster.as_deref().unwrap_or("default=http://localhost:2380"))?;
-    let membership = InitialMembership::new(&members, &args.initial_cluster_token)?;
+    let membership = InitialMembership::new(&members, &args.initial_cluster_token).map_err(RestoreArgsError::from)?;
     let us = membership.named(&args.name).ok_or_else(|| RestoreArgsError::NoSuchMember(escape_control(&args.name)))?;
     let mut given = args.initial_advertise_peer_urls.clone();
     given.sort();
     if !given.is_empty() && given != us.peer_urls {
-        return Err(RestoreArgsError::OtherUrls { name: args.name.clone(), expected: us.peer_urls.join(",") });
+        return Err(RestoreArgsError::OtherUrls { name: args.name.clone(), expected: us.peer_urls.join(",") }.into());
     }
     Ok(membership)
 }
 
-pub(super) fn run(context: &SnapshotContext, args: &RestoreDataDirArgs) -> Result<AppExitCode, AppError> {
+pub(super) fn run(
+    context: &SnapshotContext,
+    given: &RawOptions,
+    args: &RestoreDataDirArgs,
+) -> Result<AppExitCode, AppError> {
     let named = args.moment.name_or(args.snapshot.as_deref())?.unwrap_or_default();
     let Some(out) = &args.data_dir_out else {
-        return restore_members::run(context, args.for_all_members(&named)?).map(|_| AppExitCode::Done);
+        let build = MembersBuild::open(context, given, args.for_all_members(&named)?)?;
+        let built = build.run()?;
+        restore_build::print_source(&build.origin(), built.notes.clone());
+        output::print_stdout(&built.steps)?;
+        built.mention_steps_file();
+        return Ok(AppExitCode::Done);
     };
 
     let membership = parse_membership(args)?;
@@ -193,7 +178,9 @@ pub(super) fn run(context: &SnapshotContext, args: &RestoreDataDirArgs) -> Resul
     );
 
     // Move `member` last, because etcd treats any directory that contains `member` as a data directory.
-    builder.publish(draft, &["name", "member"], &built, &summary)?;
+    builder.publish(draft, &["name", "member"])?;
+    builder.print_source(builder.notes(&built, &blueprint));
+    output::print_stdout(&summary)?;
     Ok(AppExitCode::Done)
 }
 

@@ -7,14 +7,21 @@ use quorate_base::durable::{self, PendingDir};
 use quorate_base::error::{AppError, OutOfSpace};
 use quorate_base::host;
 use quorate_base::job::JobControl;
+use quorate_base::text::escape_control;
 use quorate_base::version::EtcdVersion;
-use quorate_recovery::build;
+use quorate_boltdb::walk::CONTINUE;
+use quorate_plan::restore::hazards::{BackupReview, RestoreTarget, RestoredContents};
+use quorate_plan::restore::note::PlanNote;
 use quorate_recovery::build::{BuiltDataDir, DataDirSpec};
+use quorate_recovery::{build, review};
 use quorate_snapshot::file::SnapshotFile;
-use quorate_snapshot::verify::VerifyError;
+use quorate_snapshot::inspect::summary::DatabaseSummary;
+use quorate_snapshot::provenance::BackupOrigin;
+use quorate_snapshot::verify::{self, VerifyError, VerifyOptions};
 
 use crate::cli::etcd_snapshot::context::{DownloadedSnapshot, SnapshotContext};
 use crate::cli::etcd_snapshot::output_dir::OutputDir;
+use crate::cli::plan_text::{self, PlanOutline};
 use crate::cli::progress::ProgressDisplay;
 use crate::cli::{interrupt, output};
 
@@ -22,6 +29,7 @@ use crate::cli::{interrupt, output};
 pub(super) struct DataDirBuilder {
     pub(super) snapshot: SnapshotFile,
     pub(super) source: DownloadedSnapshot,
+    pub(super) review: BackupReview,
     output: OutputDir,
 }
 
@@ -35,7 +43,9 @@ impl DataDirBuilder {
         if snapshot.trailer.is_none() && !skip_hash {
             return source.record_if_corrupt(Err(VerifyError::NoHash(snapshot.path)));
         }
-        Ok(Self { snapshot, source, output })
+
+        let review = context.review(&source, &snapshot, RestoreTarget::DataDirs)?;
+        Ok(Self { snapshot, source, review, output })
     }
 
     /// Returns the etcd version to build for, which is `requested` or else the version that wrote the snapshot.
@@ -75,22 +85,38 @@ impl DataDirBuilder {
         Ok(self.source.record_if_corrupt(built).map_err(|failure| failure.to_report().renamed(&held, &shown))?)
     }
 
-    /// Moves `entries` from `draft` to the output directory, in order. Then prints `summary`, followed by a warning for
-    /// each way in which `built` differs from the snapshot.
-    pub(super) fn publish(
-        &self,
-        draft: PendingDir,
-        entries: &[&str],
-        built: &BuiltDataDir,
-        summary: &str,
-    ) -> Result<(), AppError> {
-        self.output.publish(draft, entries)?;
-        output::print_stdout(summary)?;
-        let alarms = (!built.cleared_alarms.is_empty())
-            .then(|| format!("cleared these alarms in the restored data: {}", built.cleared_alarms.join(", ")));
-        for warning in [built.dropped.note(), built.note.clone(), alarms].into_iter().flatten() {
-            output::print_note(&format!("quorate: {warning}\n"));
-        }
-        Ok(())
+    /// Verifies the snapshot without building anything, and returns its summary.
+    pub(super) fn verify(&self, skip_hash: bool) -> Result<DatabaseSummary, AppError> {
+        let mut progress = ProgressDisplay::new("verifying");
+        let verified = verify::verify_open(&self.snapshot, None, VerifyOptions { skip_hash }, &mut |done, all| {
+            progress.set(done, all);
+            CONTINUE
+        });
+        Ok(self.source.record_if_corrupt(verified)?.inspection)
     }
+
+    /// Moves `entries` from `draft` to the output directory, in order.
+    pub(super) fn publish(&self, draft: PendingDir, entries: &[&str]) -> Result<(), AppError> {
+        self.output.publish(draft, entries)
+    }
+
+    /// Returns the warnings and notes about data that was built as `spec` describes.
+    pub(super) fn notes(&self, built: &BuiltDataDir, spec: &DataDirSpec) -> Vec<PlanNote> {
+        let contents = RestoredContents { keeps_revision: spec.raise == 0, ..review::built_contents(built) };
+        self.source.all_notes(&self.review, &contents)
+    }
+
+    /// Describes the backup and prints `notes`, for a command that has no plan.
+    pub(super) fn print_source(&self, notes: Vec<PlanNote>) {
+        print_source(&self.source.reviewed_origin(&self.review), notes);
+    }
+}
+
+/// Names the backup that a file or directory was made from, and prints `notes`.
+pub(super) fn print_source(origin: &BackupOrigin, notes: Vec<PlanNote>) {
+    output::print_note(&format!(
+        "quorate: the source is {}\n",
+        escape_control(&plan_text::describe_backup(origin, None))
+    ));
+    output::print_stderr(&PlanOutline { origin: Some(origin), notes, ..PlanOutline::default() }.render());
 }

@@ -1,37 +1,37 @@
-//! Implements `quorate etcd-snapshot restore --members-out`, which builds a data directory for each member of an
+//! Implements `--members-out`, which builds a data directory for each member of an
 //! external etcd and prints the steps to put them in place. It never stops or starts anything.
 //!
 //! Unlike `etcdutl snapshot restore`, it always creates a new cluster ID, so that a member with old data cannot join.
 //! It also raises the revision, so that watchers list their keys again, and drops the leases.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorate_base::datadir::Datastore;
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _};
 use quorate_base::error::{AppError, diagnostic, system_error};
+use quorate_base::job::JobControl;
 use quorate_base::text::escape_control;
 use quorate_base::version::EtcdVersion;
 use quorate_base::{clock, durable, random};
 use quorate_boltdb::membership::{InitialMembership, MembershipError};
+use quorate_config::RawOptions;
+use quorate_plan::restore::check_not_empty;
+use quorate_plan::restore::hazards::RestoredContents;
+use quorate_plan::restore::note::PlanNote;
 use quorate_plan::revision::RevisionBump;
-use quorate_recovery::build::DataDirSpec;
-use quorate_snapshot::file::SnapshotFile;
-use quorate_snapshot::manifest::Manifest;
-use quorate_snapshot::verify::VerifyError;
-use quorate_snapshot::{browse, list};
+use quorate_recovery::build::{DataDirSpec, DroppedLeases};
+use quorate_recovery::review;
+use quorate_snapshot::provenance::BackupOrigin;
 
 use crate::cli::etcd_snapshot::context::SnapshotContext;
+use crate::cli::etcd_snapshot::member_list::{self, MemberList, MemberUrls};
 use crate::cli::etcd_snapshot::member_steps::MemberSteps;
 use crate::cli::etcd_snapshot::restore_build::DataDirBuilder;
 use crate::cli::output;
 
 const STEPS_FILE: &str = "STEPS.txt";
 
-/// A member's name and its peer URLs, as [`InitialMembership::new`] takes them.
-pub(in crate::cli) type MemberUrls = (String, Vec<String>);
-
 /// The arguments of `restore --members-out`.
-#[allow(clippy::struct_excessive_bools, reason = "each is a separate flag")]
 pub(in crate::cli) struct MembersRestore<'a> {
     pub snapshot: &'a str,
     pub out: &'a Path,
@@ -42,38 +42,52 @@ pub(in crate::cli) struct MembersRestore<'a> {
     pub skip_hash: bool,
     pub allow_empty: bool,
     pub keeps_leases: bool,
-    /// Whether to print the steps, in addition to writing them to a file.
-    pub prints_steps: bool,
+}
+
+/// A backup that has been opened, and the members to build for.
+pub(in crate::cli) struct MembersBuild {
+    builder: DataDirBuilder,
+    /// The absolute path of the output directory.
+    out: PathBuf,
+    names: Vec<String>,
+    /// Describes each member's data directory, apart from its name.
+    spec: DataDirSpec,
+    skip_hash: bool,
+    member_note: Option<String>,
+}
+
+/// What a dry run has found out about the data.
+pub(in crate::cli) struct PredictedMembers {
+    pub keys: u64,
+    pub notes: Vec<PlanNote>,
 }
 
 /// The data directories that have been built.
 pub(in crate::cli) struct BuiltMembers {
-    pub members: Vec<String>,
     pub keys: u64,
     pub revision: i64,
+    pub notes: Vec<PlanNote>,
+    /// A summary, followed by the steps to put the directories in place.
+    pub steps: String,
+    steps_file: PathBuf,
+}
+
+impl BuiltMembers {
+    pub(in crate::cli) fn mention_steps_file(&self) {
+        let saved = escape_control(&self.steps_file.display().to_string());
+        output::print_note(&format!("quorate: these steps are also in {saved}\n"));
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
 enum MemberListError {
-    #[error("the snapshot's members cannot form a cluster")]
+    #[error("the members cannot form a cluster")]
     Membership(#[from] MembershipError),
     #[error("the member name `{0}` cannot be used as a directory name")]
     Name(String),
 }
 
 diagnostic!(MemberListError => InvalidMembership("list the members with --initial-cluster NAME=PEER-URL,NAME=PEER-URL"));
-
-/// Returns the voters that the cluster had when the snapshot was taken. The manifest is preferred, because the member
-/// list in the database of etcd 3.4 can have stale entries.
-fn recorded_voters(manifest: Option<Manifest>, snapshot: &SnapshotFile) -> Result<Vec<MemberUrls>, VerifyError> {
-    let listed = manifest.and_then(|manifest| manifest.external).map(|origin| origin.members).unwrap_or_default();
-    if !listed.is_empty() {
-        return Ok(listed.into_iter().map(|member| (member.name, member.peer_urls)).collect());
-    }
-    let stored = browse::members(&snapshot.database).map_err(|error| VerifyError::of(error, &snapshot.path, None))?;
-    let voters = stored.into_iter().filter(|member| !member.is_learner && !member.name.is_empty());
-    Ok(voters.map(|member| (member.name, member.peer_urls)).collect())
-}
 
 /// Returns the sorted member names. They come from the snapshot, so they must not lead out of the output directory.
 fn directory_names(members: &[MemberUrls]) -> Result<Vec<String>, MemberListError> {
@@ -92,58 +106,99 @@ fn directory_names(members: &[MemberUrls]) -> Result<Vec<String>, MemberListErro
     }
 }
 
-pub(in crate::cli) fn run(context: &SnapshotContext, args: MembersRestore<'_>) -> Result<BuiltMembers, AppError> {
-    let builder = DataDirBuilder::open(context, args.snapshot, args.out, args.skip_hash)?;
-    let got = &builder.source;
-    let snapshot = &builder.snapshot;
+impl MembersBuild {
+    /// Fetches the backup and chooses the members. The output directory does not change yet.
+    pub(in crate::cli) fn open(
+        context: &SnapshotContext,
+        given: &RawOptions,
+        args: MembersRestore<'_>,
+    ) -> Result<Self, AppError> {
+        let builder = DataDirBuilder::open(context, args.snapshot, args.out, args.skip_hash)?;
+        let MemberList { members, note: member_note } = match args.members {
+            Some(members) => MemberList { members, note: None },
+            None => member_list::find(context, given, &builder)?,
+        };
+        let names = directory_names(&members)?;
 
-    let manifest = got.manifest.clone().or_else(|| list::at(&got.path)?.manifest);
-    let members = args.members.map_or_else(|| got.record_if_corrupt(recorded_voters(manifest, snapshot)), Ok)?;
-    let names = directory_names(&members)?;
+        let token = random::cluster_token().map_err(system_error("get random numbers"))?;
+        let membership = InitialMembership::new(&members, &token).map_err(MemberListError::from)?;
 
-    let token = random::cluster_token().map_err(system_error("get random numbers"))?;
-    let membership = InitialMembership::new(&members, &token).map_err(MemberListError::from)?;
-    let target = builder.target_version(args.target)?;
+        // The revision comes from the clock, so it is also above the revisions that clients saw after the snapshot.
+        let bump = RevisionBump::choose(args.bump, 0, clock::now());
+        let spec = DataDirSpec {
+            name: String::new(),
+            membership,
+            target: builder.target_version(args.target)?,
+            datastore: Datastore::Etcd,
+            raise: bump.by,
+            above: bump.above,
+            allow_empty: args.allow_empty,
+            keeps_leases: args.keeps_leases,
+        };
 
-    // The revision comes from the clock, so it is also above the revisions that clients saw after the snapshot.
-    let bump = RevisionBump::choose(args.bump, 0, clock::now());
-    let mut spec = DataDirSpec {
-        name: String::new(),
-        membership,
-        target,
-        datastore: Datastore::Etcd,
-        raise: bump.by,
-        above: bump.above,
-        allow_empty: args.allow_empty,
-        keeps_leases: args.keeps_leases,
-    };
-
-    let draft = builder.create_draft(spec.membership.count())?;
-    let mut last = None;
-    for name in &names {
-        spec.name.clone_from(name);
-        last = Some(builder.build(&draft, Some(name), &spec)?);
+        let out = std::path::absolute(args.out).on("resolve", args.out)?;
+        Ok(Self { builder, out, names, spec, skip_hash: args.skip_hash, member_note })
     }
-    let built = last.ok_or(MemberListError::Membership(MembershipError::Empty))?;
 
-    let out = std::path::absolute(args.out).on("resolve", args.out)?;
-    let cluster_id = spec.membership.cluster_id;
-    let steps =
-        MemberSteps { out: &out, members: &names, cluster_id, is_kubernetes: built.inspection.has_kubernetes_keys };
-    let text = format!(
-        "Built the data for {}: {}, revision {}, new cluster ID {cluster_id:x}.\nNothing has been stopped or replaced \
-         yet.\n\n{}",
-        names.join(", "),
-        output::plural(built.inspection.keys, "key"),
-        built.inspection.revision,
-        steps.render()
-    );
+    pub(in crate::cli) fn origin(&self) -> BackupOrigin {
+        self.builder.source.reviewed_origin(&self.builder.review)
+    }
 
-    durable::write_file(&draft.proc_path().join(STEPS_FILE), text.as_bytes(), PRIVATE_FILE_MODE)?;
-    let entries: Vec<&str> = names.iter().map(String::as_str).chain([STEPS_FILE]).collect();
-    builder.publish(draft, &entries, &built, if args.prints_steps { &text } else { "" })?;
+    /// Returns the sorted names of the members.
+    pub(in crate::cli) fn names(&self) -> &[String] {
+        &self.names
+    }
 
-    let saved = escape_control(&out.join(STEPS_FILE).display().to_string());
-    output::print_note(&format!("quorate: these steps are also in {saved}\n"));
-    Ok(BuiltMembers { members: names, keys: built.inspection.keys, revision: built.inspection.revision })
+    /// Verifies the backup, and reports what [`Self::run`] would build.
+    pub(in crate::cli) fn predict(&self) -> Result<PredictedMembers, AppError> {
+        let builder = &self.builder;
+        let summary = builder.verify(self.skip_hash)?;
+        check_not_empty(summary.keys, self.spec.allow_empty)?;
+
+        let dropped = if self.spec.keeps_leases {
+            DroppedLeases::default()
+        } else {
+            DroppedLeases::find(&builder.snapshot, &JobControl::default())?
+        };
+        let predicted = review::predicted_contents(&summary, dropped, Some(self.spec.target))?;
+        let contents = RestoredContents { keeps_revision: self.spec.raise == 0, ..predicted };
+
+        let mut notes = builder.source.all_notes(&builder.review, &contents);
+        notes.extend(self.member_note.clone().map(PlanNote::from));
+        Ok(PredictedMembers { keys: summary.keys.saturating_sub(dropped.keys), notes })
+    }
+
+    /// Builds the data directories, and moves them into the output directory together with the steps.
+    pub(in crate::cli) fn run(&self) -> Result<BuiltMembers, AppError> {
+        let Self { builder, out, names, .. } = self;
+        let draft = builder.create_draft(self.spec.membership.count())?;
+
+        let mut last = None;
+        for name in names {
+            let spec = DataDirSpec { name: name.clone(), ..self.spec.clone() };
+            last = Some(builder.build(&draft, Some(name), &spec)?);
+        }
+        let built = last.ok_or(MemberListError::Membership(MembershipError::Empty))?;
+
+        let cluster_id = self.spec.membership.cluster_id;
+        let steps =
+            MemberSteps { out, members: names, cluster_id, is_kubernetes: built.inspection.has_kubernetes_keys };
+        let steps = format!(
+            "Built the data for {}: {}, revision {}, new cluster ID {cluster_id:x}.\nNothing has been stopped or \
+             replaced yet.\n\n{}",
+            names.join(", "),
+            output::plural(built.inspection.keys, "key"),
+            built.inspection.revision,
+            steps.render()
+        );
+
+        durable::write_file(&draft.proc_path().join(STEPS_FILE), steps.as_bytes(), PRIVATE_FILE_MODE)?;
+        let entries: Vec<&str> = names.iter().map(String::as_str).chain([STEPS_FILE]).collect();
+        builder.publish(draft, &entries)?;
+
+        let mut notes = builder.notes(&built, &self.spec);
+        notes.extend(self.member_note.clone().map(PlanNote::from));
+        let keys = built.inspection.keys;
+        Ok(BuiltMembers { keys, revision: built.inspection.revision, notes, steps, steps_file: out.join(STEPS_FILE) })
+    }
 }

@@ -8,13 +8,14 @@ use quorate_base::text::{escape_control, format_bytes};
 use quorate_config::{Config, LogFormat};
 use quorate_plan::command::CliInvocation;
 use quorate_plan::rejoin::stopped;
+use quorate_plan::restore::note::NoteKind;
 use quorate_recovery::journal::OperationKind;
 use quorate_recovery::options::{RecoveryOptions, RecoveryProcess};
 use quorate_recovery::report::RecoveryReport;
 use quorate_snapshot::kubernetes;
 
 use crate::cli::output::{self, plural};
-use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanText, PlannedLoss, UNDO_ADVICE};
+use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanOutline, PlanText, PlannedLoss, UNDO_ADVICE};
 
 /// Follows the advice to start the other servers after a reset or restore.
 pub(in crate::cli) const START_ORDER_WARNING: &str = "Start them only after this server, or they continue with the old \
@@ -46,6 +47,8 @@ pub(super) fn print_report(
             "pre_restore_snapshot": report.pre_restore_snapshot,
             "revision": report.revision.map(|(_, after)| after),
             "keys": report.keys,
+            "notes": report.notes,
+            "note_kinds": report.note_kinds,
         });
         output::print_stderr(&format!("{line}\n"));
     } else {
@@ -102,7 +105,7 @@ fn partition_warning(report: &RecoveryReport, advice: &str) -> Option<String> {
 
 /// Formats the report of `--rejoin`.
 fn format_rejoin(report: &RecoveryReport, options: &RecoveryOptions) -> String {
-    let nodes = report.serving.join(" and ");
+    let nodes = plan_text::sentence_list(&report.serving);
     let mut lines = vec![if options.dry_run {
         format!(
             "Dry run: nothing was changed. This server's data would be retired, and the server would join {nodes} \
@@ -167,36 +170,28 @@ fn headline(report: &RecoveryReport, act: OperationKind) -> String {
     }
 }
 
-/// Adds the notes of a report, apart from those that repeat where the data is from.
-fn add_notes(text: &mut PlanText, report: &RecoveryReport) {
-    let is_repeated = |note: &&String| report.origin.as_ref().is_some_and(|origin| origin.is_repeated_by(note));
-    report.notes.iter().filter(|note| !is_repeated(note)).for_each(|note| text.note(note));
-}
-
-/// Formats the report of a completed operation. Only what must be done before the start precedes that command.
+/// Formats the report of a completed operation. Only the warnings precede the command that starts the server.
 fn format_done(report: &RecoveryReport, caller: RecoveryProcess) -> String {
     let act = report.kind.unwrap_or(OperationKind::Reset);
-    let mut text = PlanText::default();
-    text.sentence(&headline(report, act));
+    let mut body = PlanText::default();
 
     // In this case, the sentences about the other servers cover a partition.
     let is_covered = lacks_quorum(report, act) && has_other_servers(report) && caller == RecoveryProcess::Command;
     if !is_covered && let Some(warning) = partition_warning(report, UNDO_ADVICE) {
-        text.sentence(&warning);
+        body.sentence(&warning);
     }
-    if report.has_kubernetes_keys {
-        text.note(kubernetes::STOP_CONTROLLERS_BEFORE_START);
-    }
-
     for step in next_steps(report, act, caller) {
-        text.advice(&step);
+        body.advice(&step);
     }
 
-    add_notes(&mut text, report);
-    report.origin.iter().for_each(|origin| text.origin(origin));
-    if !report.cleared_alarms.is_empty() {
-        text.sentence(&format!("These alarms were cleared: {}", report.cleared_alarms.join(", ")));
+    let mut notes = report.notes_with_kinds();
+    for note in notes.iter_mut().filter(|note| note.kind == NoteKind::Kubernetes && caller == RecoveryProcess::Command)
+    {
+        kubernetes::STOP_CONTROLLERS_BEFORE_START.clone_into(&mut note.message);
     }
+
+    let outline = PlanOutline { headline: headline(report, act), origin: report.origin.as_ref(), body, notes };
+    let mut text = PlanText(outline.render());
     add_way_back(&mut text, report, caller);
 
     if output::is_verbose() {
@@ -272,7 +267,7 @@ fn next_steps(report: &RecoveryReport, act: OperationKind, caller: RecoveryProce
 
 /// Explains what happens to the other servers of the cluster.
 fn other_servers_note(report: &RecoveryReport, act: OperationKind) -> String {
-    let nodes = report.serving.join(" and ");
+    let nodes = plan_text::sentence_list(&report.serving);
     match act {
         OperationKind::Undo if !nodes.is_empty() => {
             let verb = if report.serving.len() == 1 { "is" } else { "are" };
@@ -300,48 +295,35 @@ fn other_servers_note(report: &RecoveryReport, act: OperationKind) -> String {
 fn format_dry_run(report: &RecoveryReport) -> String {
     let act = report.kind.unwrap_or(OperationKind::Reset);
     let data = describe_data(report, act);
-    let mut text = PlanText::default();
-
-    text.sentence(DRY_RUN_SENTENCE);
-    text.sentence(&match act {
+    let headline = match act {
         OperationKind::Reset => format!("Reset the cluster to {data}"),
         OperationKind::Restore => format!("Restore this server to {data}"),
         OperationKind::Undo => format!("Return to {data}"),
         OperationKind::Migration if report.from.is_some() => format!("Import {data} into {}", report.datastore),
         OperationKind::Migration => format!("Migrate {data} to {}", report.datastore),
-    });
-    report.origin.iter().for_each(|origin| text.origin(origin));
-    if let Some(loss) = report.loss {
-        text.loss(
-            &PlannedLoss { loss, discards: report.discards.as_ref(), is_serving: false },
-            report.dropped.leases > 0,
-        );
-    }
+    };
 
-    if report.members_before > 1 && act == OperationKind::Undo {
-        text.advice(&other_servers_note(report, act));
-    } else if report.members_before > 1 {
-        text.sentence(&format!("This server becomes the only member, instead of one of {}", report.members_before));
+    let mut body = PlanText::default();
+    if let Some(loss) = report.loss {
+        let discards = report.discards.as_ref();
+        body.loss(&PlannedLoss { loss, discards, is_serving: false, replaces_data: report.replaces_data() });
     }
-    if !report.cleared_alarms.is_empty() {
-        text.sentence(&format!("These alarms are cleared: {}", report.cleared_alarms.join(", ")));
+    if report.members_before > 1 && act == OperationKind::Undo {
+        body.advice(&other_servers_note(report, act));
+    } else if report.members_before > 1 {
+        body.sentence(&format!("This server becomes the only member, instead of one of {}", report.members_before));
     }
     if let Some(old) = &report.old {
-        text.sentence(&format!("The current data moves to {}", display_path(old)));
+        body.sentence(&format!("The current data moves to {}", display_path(old)));
     }
-
     if let Some(warning) = partition_warning(report, "do not continue") {
-        text.sentence(&warning);
-    }
-    add_notes(&mut text, report);
-    if report.has_kubernetes_keys {
-        text.note(kubernetes::STOP_CONTROLLERS);
+        body.sentence(&warning);
     }
 
-    if output::is_verbose() {
-        text.0 += &format_details(report, act, true);
-    }
-    text.0
+    let notes = report.notes_with_kinds();
+    let plan = PlanOutline { headline, origin: report.origin.as_ref(), body, notes }.render();
+    let details = if output::is_verbose() { format_details(report, act, true) } else { String::new() };
+    format!("{DRY_RUN_SENTENCE}\n{plan}{details}")
 }
 
 /// Formats the sizes, revisions and checks of a plan or a result as a labelled table.

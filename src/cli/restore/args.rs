@@ -33,7 +33,7 @@ Examples:
   quorate restore --undo")]
 #[allow(clippy::struct_excessive_bools, reason = "each is a separate flag")]
 pub(in crate::cli) struct RestoreArgs {
-    /// A snapshot's name or path, a moment such as `@-15m`, or a folder such as `s3://BUCKET/FOLDER/`
+    /// A snapshot's name or path, a moment such as `@-15m`, or a folder such as `s3://BUCKET/FOLDER/` or a copy of it
     #[arg(value_name = "SOURCE")]
     pub source: Option<String>,
     /// Restore the state at this time or revision, such as -5m, 14:03, 8812043 or latest
@@ -54,6 +54,9 @@ pub(in crate::cli) struct RestoreArgs {
     /// For an etcd that quorate does not run, build a data directory for each member in DIR
     #[arg(long, value_name = "DIR", conflicts_with_all = ["undo", "copy", "exclude"])]
     pub members_out: Option<PathBuf>,
+    /// With --members-out, the members to build for, as NAME=PEER-URL,NAME=PEER-URL [default: etcd's current members]
+    #[arg(long, value_name = "MEMBERS", requires = "members_out", hide_short_help = true)]
+    pub initial_cluster: Option<String>,
     /// Show the plan, without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -99,6 +102,7 @@ impl RestoreArgs {
     pub(super) fn repeated_flags(&self) -> Vec<String> {
         let mut args: Vec<String> = self.exclude.iter().map(|node| format!("--exclude={node}")).collect();
         args.extend(self.members_out.iter().map(|dir| format!("--members-out={}", dir.display())));
+        args.extend(self.initial_cluster.iter().map(|members| format!("--initial-cluster={members}")));
         let flags = [
             (self.copy, "--copy"),
             (self.dry_run, "--dry-run"),

@@ -5,16 +5,16 @@ use quorate_api::recovery::RecoveryAssessment;
 use quorate_base::error::{AppError, diagnostic};
 use quorate_config::Config;
 use quorate_plan::restore::method::RestoreMethod;
+use quorate_recovery::offline;
 use quorate_recovery::offline::decision::RequestedData;
-use quorate_recovery::{backup_plan, offline};
 
 use super::context::RestoreContext;
 use super::plan::RestoreSummary;
 use crate::cli::etcd_snapshot::context::StoreSelection;
-use crate::cli::etcd_snapshot::restore_members::{self, MembersRestore};
+use crate::cli::etcd_snapshot::member_list::parse_initial_cluster;
+use crate::cli::etcd_snapshot::restore_members::{MembersBuild, MembersRestore};
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::request::block_on;
-use quorate_snapshot::fetch::BackupOrigin;
 
 const UNDO_STEPS: [&str; 3] = [
     "Stop etcd on all members. For Kubernetes, stop the API servers first.",
@@ -55,49 +55,42 @@ pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError
     let out = args.members_out.as_deref().ok_or(NeedsDirectory)?;
 
     let name = context.backup()?;
-    let locator = stores.locator(StoreSelection::default());
-    let (origin, notes) = block_on(async {
-        let (resolved, provenance) =
-            backup_plan::resolve(&locator, &name, context.intent(), stores.flush_archive()).await?;
-        backup_plan::check_not_discarded(context.intent(), &provenance, &resolved.name())?;
-        let moment = resolved.snapshot().is_none().then(|| resolved.name());
-        let origin =
-            BackupOrigin::new(resolved.exact_name(), resolved.location(), moment, resolved.manifest(), &provenance);
-        Ok::<_, AppError>((origin, provenance.notes))
-    })??;
-
-    let snapshot = origin.name.clone();
-    let mut plan = RestoreSummary::new(context, RestoreMethod::BuildMembers, Some(origin), None);
-    plan.add_notes(notes);
-    plan.servers = Vec::new();
-    plan.writes = vec![out.to_path_buf()];
-    "No server changes until you put the new directories in place".clone_into(&mut plan.text.effect);
-
-    if args.dry_run {
-        return plan.review(context).map(drop);
-    }
-
-    let is_text = args.output == OutputFormat::Table;
-    if is_text {
-        output::print_stderr(&plan.to_text());
-    }
-
     let request = MembersRestore {
-        snapshot: &snapshot,
+        snapshot: &name,
         out,
-        members: None,
+        members: args.initial_cluster.as_deref().map(parse_initial_cluster).transpose()?,
         target: None,
         bump: context.config.revision_bump(),
         skip_hash: args.skip_hash_check,
         allow_empty: args.allow_empty,
         keeps_leases: args.keep_leases,
-        prints_steps: is_text,
     };
+    let build = MembersBuild::open(&stores, &context.given, request)?;
 
-    let built = restore_members::run(&stores, request)?;
-    plan.servers = built.members;
+    let mut plan = RestoreSummary::new(context, RestoreMethod::BuildMembers, Some(build.origin()), None);
+    plan.servers = build.names().to_vec();
+    plan.writes = vec![out.to_path_buf()];
+    plan.text.replaces_data = is_configured(&context.config);
+    "No server changes until you put the new directories in place".clone_into(&mut plan.text.effect);
+
+    if args.dry_run {
+        let predicted = build.predict()?;
+        plan.keys = Some(predicted.keys);
+        plan.add_notes(predicted.notes);
+        return plan.review(context).map(drop);
+    }
+
+    // Nothing asks for a confirmation, so the plan can wait for the warnings about the built data.
+    let built = build.run()?;
     plan.keys = Some(built.keys);
     plan.revision = Some(built.revision);
+    plan.add_notes(built.notes.clone());
+
+    if args.output == OutputFormat::Table {
+        output::print_stderr(&plan.to_text());
+        output::print_stdout(&built.steps)?;
+    }
+    built.mention_steps_file();
     plan.finish(args.output, Vec::new(), &[])
 }
 

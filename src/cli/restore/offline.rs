@@ -10,9 +10,8 @@ use quorate_plan::command::service;
 use quorate_plan::membership::quorum;
 use quorate_plan::restore::intent::{BackupSelection, RestoreIntent};
 use quorate_plan::restore::method::{LocalData, RestoreMethod};
-use quorate_recovery::offline::UNRECORDED_WARNING;
+use quorate_recovery::authentication;
 use quorate_recovery::offline::decision::RequestedData;
-use quorate_snapshot::kubernetes::STOP_CONTROLLERS;
 
 use super::context::RestoreContext;
 use super::new_machine::{self, NewConfiguration};
@@ -53,11 +52,13 @@ fn request(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<Recove
 }
 
 pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Result<(), AppError> {
+    // A new machine restores with the configuration that it is about to write, because that is how it will run.
     let mut request = request(&context, method)?;
     let configuration = NewConfiguration::prepare(&context)?;
     if let Some(configuration) = &configuration {
         context.host = RecoveryHost::command(&configuration.config);
     }
+
     let planned = context.host.run(&RecoverRequest { dry_run: true, ..request.clone() })?;
     let mut plan = describe(&context, method, &planned);
     if let Some(configuration) = &configuration {
@@ -67,55 +68,78 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
         plan.add_notes(new_machine::no_uploads_note(&context));
     }
     plan.client_url_lines = new_machine::client_url_lines(&context);
+
     if !plan.review(&context)? {
         return Ok(());
     }
+
+    // Restore exactly what the operator has seen, even if a newer backup has been saved since.
     if let Some(origin) = planned.origin {
         request.action = RequestedRecovery::Restore(origin.name);
     }
-    let logs = !context.host.is_server() && context.args.output == OutputFormat::Table;
-    let log = logs.then(|| process::start_log(&context.config, &[])).transpose()?;
-    if let Some((control, _)) = &log
-        && !output::is_verbose()
-    {
-        control.hide_progress(context.config.debug);
-    }
-    // A server reads the record as soon as it starts again, whereas a new machine has no directory for it yet.
-    if context.host.is_server() {
-        recovery_host::record_given_token(&context.config);
-    }
-    let restore = || context.host.run(&request);
-    let mut report =
-        configuration.as_ref().map_or_else(restore, |configuration| configuration.write_around(restore))?;
-    drop(log);
-    if context.host.is_server() {
-        report.notes.extend(recovery_host::wait_until_serving(&context.config, report.size)?);
-    } else {
-        recovery_host::record_given_token(&context.config);
-    }
-    // A rehearsal reads the bucket, but must never be recorded there.
-    report.notes.retain(|note| !context.args.copy || note != UNRECORDED_WARNING);
+    let mut report = carry_out(&context, &request, configuration.as_ref())?;
+    interrupt::set_message("");
+
+    // A server may have stopped responding during the prompt. The plan of a new machine has its own note about the
+    // servers that the backup names.
     let unexpected: Vec<String> = report.silent.iter().filter(|node| !plan.excluded.contains(node)).cloned().collect();
-    // The plan of a new machine has its own note about the servers that the backup names.
     let is_member = context.found.situation.has_peers;
     if is_member && !unexpected.is_empty() && matches!(method, RestoreMethod::Reset | RestoreMethod::Offline) {
         report.notes.push(silent_servers(&unexpected, UNDO_ADVICE));
     }
-    interrupt::set_message("");
+
     plan.keys = report.keys;
     plan.revision = report.revision.map(|(_, after)| after);
     plan.needs_start = !context.host.is_server();
-    let mut advice = closing_paragraphs(&context, &plan, &report);
-    let config = configuration.as_ref().map_or(&context.config, |configuration| &configuration.config);
-    advice.extend(growth_advice(&context, config, &report));
-    plan.finish(context.args.output, report.notes, &advice)?;
 
+    let config = configuration.as_ref().map_or(&context.config, |configuration| &configuration.config);
+    let mut advice = closing_paragraphs(&context, &plan, &report);
+    advice.extend(growth_advice(&context, config, &report));
+    plan.finish(context.args.output, report.notes_with_kinds(), &advice)?;
+
+    // This comes last, because it must be read before the server is started.
     if report.lacked_token && plan.needs_start {
         let arguments: Vec<String> = context.args.repeated().iter().map(|arg| quote(&escape_control(arg))).collect();
         let again = format!("{} {} --token-file=FILE", context.config.invocation.recover(), arguments.join(" "));
         output::print_stderr(&format!("\n{}", reset::report::missing_token_warning(&[again])));
     }
     Ok(())
+}
+
+/// Runs the real operation, and waits until a running server is serving again.
+fn carry_out(
+    context: &RestoreContext<'_>,
+    request: &RecoverRequest,
+    configuration: Option<&NewConfiguration>,
+) -> Result<RecoveryReport, AppError> {
+    // A running server has its own log, and JSON output must not be mixed with log lines.
+    let is_server = context.host.is_server();
+    let logs = !is_server && context.args.output == OutputFormat::Table;
+    let log = logs.then(|| process::start_log(&context.config, &[])).transpose()?;
+    if let Some((control, _)) = &log
+        && !output::is_verbose()
+    {
+        control.hide_progress(context.config.debug);
+    }
+
+    // A server reads the record as soon as it starts again, whereas a new machine has no directory for it yet.
+    if is_server {
+        recovery_host::record_given_token(&context.config);
+    }
+
+    let restore = || context.host.run(request);
+    let mut report = match configuration {
+        Some(configuration) => configuration.write_around(restore)?,
+        None => restore()?,
+    };
+    drop(log);
+
+    if is_server {
+        report.notes.extend(recovery_host::wait_until_serving(&context.config, report.size)?);
+    } else {
+        recovery_host::record_given_token(&context.config);
+    }
+    Ok(report)
 }
 
 fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &RecoveryReport) -> RestoreSummary {
@@ -127,7 +151,10 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
     plan.discards.clone_from(&planned.discards);
 
     let node = &found.node;
-    plan.text.counts_leases = planned.dropped.leases > 0;
+    plan.text.replaces_data = planned.replaces_data() || situation.has_peers;
+    plan.text.disables_auth = method == RestoreMethod::Offline
+        && !planned.is_auth_enabled
+        && authentication::is_enabled_in_use(&context.config.data(), context.host.is_server()) == Some(true);
     plan.text.effect = if planned.datastore.is_shared() {
         format!("{node} writes the data to the {} database, and the other servers load it", planned.datastore)
     } else if method == RestoreMethod::OfflineUndo && !planned.serving.is_empty() {
@@ -164,10 +191,10 @@ fn describe(context: &RestoreContext<'_>, method: RestoreMethod, planned: &Recov
 
     let unused = "nothing has ever used this server's own cluster, so it is set aside";
     plan.add_notes(context.replaces_unused().then(|| unused.to_owned()));
-    let controllers = planned.has_kubernetes_keys.then(|| STOP_CONTROLLERS.to_owned());
     let stalled = "too few servers respond to decide the unfinished restore of all servers, so this server gives it up";
     plan.add_notes(situation.is_stalled.then(|| stalled.to_owned()));
-    plan.add_notes(needless.into_iter().chain(reason).chain(planned.notes.iter().cloned()).chain(controllers));
+    plan.add_notes(needless.into_iter().chain(reason));
+    plan.add_notes(planned.notes_with_kinds());
     plan
 }
 

@@ -9,7 +9,8 @@ use quorate_plan::archive::moment::is_moment;
 use quorate_plan::restore::RetiredReason;
 use quorate_plan::restore::method::{RestoreMethod, ServerActivity};
 use quorate_snapshot::archive::describe::zoned_second;
-use quorate_snapshot::fetch::BackupOrigin;
+use quorate_snapshot::provenance::BackupOrigin;
+use quorate_snapshot::store::folder::FolderName;
 
 use super::context::RestoreContext;
 use super::plan::RestoreSummary;
@@ -17,18 +18,21 @@ use crate::cli::etcd::file_key;
 use crate::cli::etcd::restore_driver::{self as driver, LAST_RESTORE};
 use crate::cli::etcd_snapshot::context::DownloadedSnapshot;
 use crate::cli::output::{self, plural};
-use crate::cli::plan_text::sentence_list;
 use crate::cli::request::get_json;
 use crate::cli::timeline_record;
 
 /// The label in the name of the temporary directory for data that this command prepares for the server.
 const COPY_DIR_LABEL: &str = "quorate-restore";
 
+fn may_be_moment(name: &str) -> bool {
+    is_moment(name) || FolderName::parse(name).is_some()
+}
+
 /// Turns `name` into a plain file in the data directory, from where the server can restore it.
 fn prepare_file(context: &RestoreContext<'_>, name: &str) -> Result<DownloadedSnapshot, AppError> {
     let near = context.config.data().db().join(COPY_DIR_LABEL);
     let stores = context.stores()?;
-    if is_moment(name) { stores.fetch_for_restore(name, &near) } else { stores.fetch(name, Some(&near)) }
+    if may_be_moment(name) { stores.fetch_for_restore(name, &near) } else { stores.fetch(name, Some(&near)) }
 }
 
 /// Builds the request, and the temporary file that it names, if any.
@@ -70,7 +74,7 @@ fn request(
         None => {
             request.snapshot = context.backup()?;
             // The other servers only ever receive the key of one file, and a moment is replayed from many files.
-            let needs_own_key = is_moment(&request.snapshot) && !context.access.identities.is_empty();
+            let needs_own_key = may_be_moment(&request.snapshot) && !context.access.identities.is_empty();
             needs_own_key.then(|| prepare_file(context, &request.snapshot)).transpose()?
         }
     };
@@ -104,15 +108,12 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     plan.servers = restoring.map(|server| server.node.clone()).chain(sharing.running).collect();
     plan.servers.sort();
     driver::effect_on_clients(&planned).clone_into(&mut plan.text.effect);
-    plan.text.verbose_notes = driver::verbose_notes(&planned);
-    plan.text.counts_leases = planned.dropped.leases > 0;
     plan.keys = Some(planned.keys);
-    plan.discards = planned.discards;
+    plan.discards.clone_from(&planned.discards);
 
-    let stopped = (!sharing.stopped.is_empty()).then(|| {
-        format!("stopped servers load the restored data when they start: {}", sentence_list(&sharing.stopped))
-    });
-    plan.add_notes(planned.notes.into_iter().chain(stopped).chain(super::new_machine::no_uploads_note(context)));
+    plan.add_notes(driver::notes_of(&planned));
+    plan.add_notes(file.iter().flat_map(|file| file.notes.clone()));
+    plan.add_notes(super::new_machine::no_uploads_note(context));
 
     if !plan.review(context)? {
         return Ok(());
@@ -124,6 +125,7 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     started.notes.extend(timeline_record::wait_for_upload(&target, &status));
     plan.keys = Some(started.keys);
     plan.revision = Some(started.revision);
+    plan.text.disables_auth = started.disables_auth;
 
     let servers = plural(status.size.reachable, "server");
     let done = if method == RestoreMethod::OnlineUndo {
@@ -133,7 +135,7 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     };
     let backup = context.config.invocation.command("backup");
     let upload = context.found.uploads.then(|| format!("To make sure that the bucket has the restored data: {backup}"));
-    plan.finish(args.output, started.notes, &std::iter::once(done).chain(upload).collect::<Vec<_>>())
+    plan.finish(args.output, started.notes_with_kinds(), &std::iter::once(done).chain(upload).collect::<Vec<_>>())
 }
 
 /// Names the operation that an undo takes back, such as `the restore of 2026-03-02 14:03:07 +01:00`.
@@ -180,7 +182,7 @@ pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Res
         return Err(AlreadyDecided.into());
     };
 
-    plan.finish(context.args.output, notes, &[done.to_owned()])
+    plan.finish(context.args.output, notes.into_iter().map(Into::into).collect(), &[done.to_owned()])
 }
 
 #[derive(Debug, thiserror::Error)]

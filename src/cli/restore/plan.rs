@@ -4,20 +4,21 @@ use std::path::PathBuf;
 
 use quorate_base::error::{ActionCondition, Advice, AdvisedAction, AppError, diagnostic};
 use quorate_plan::command::exclusions;
+use quorate_plan::restore::AUTH_DISABLED_REMINDER;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreMethod, ServerActivity};
-use quorate_plan::restore::{AUTH_DISABLED_REMINDER, DISABLES_AUTH_NOTE};
+use quorate_plan::restore::note::{self, NoteKind, PlanNote};
 use quorate_recovery::offline::decision::RequestedData;
 use quorate_recovery::{adopt, backup_plan};
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::archive::recent::DiscardedChanges;
-use quorate_snapshot::fetch::BackupOrigin;
+use quorate_snapshot::provenance::BackupOrigin;
 use serde::Serialize;
 
 use super::context::RestoreContext;
 use crate::cli::confirm;
 use crate::cli::output::{self, OutputFormat, plural};
-use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanText, PlannedLoss, sentence_list};
+use crate::cli::plan_text::{self, DRY_RUN_SENTENCE, PlanOutline, PlanText, PlannedLoss, sentence_list};
 use crate::cli::request::block_on;
 
 #[derive(Debug, thiserror::Error)]
@@ -67,7 +68,9 @@ pub(super) struct RestoreSummary {
     pub text: TextParts,
     /// The files and directories that are written, apart from the server's data.
     pub writes: Vec<PathBuf>,
-    pub notes: Vec<String>,
+    notes: Vec<String>,
+    /// The kind of each of the `notes`.
+    note_kinds: Vec<NoteKind>,
     /// The lines of configuration with which a new machine would serve the cluster's clients without a certificate.
     pub client_url_lines: Vec<String>,
     pub keys: Option<u64>,
@@ -84,10 +87,10 @@ pub(super) struct TextParts {
     pub data: String,
     /// A sentence that says what happens to the servers and their clients.
     pub effect: String,
-    /// The notes that repeat a sentence in more detail, and are only shown with `--verbose`.
-    pub verbose_notes: Vec<String>,
-    /// True if a note counts the leases that are dropped.
-    pub counts_leases: bool,
+    /// False if there is no data that the restore replaces.
+    pub replaces_data: bool,
+    /// True if clients had to log in before the restore, and no longer have to.
+    pub disables_auth: bool,
     is_copy: bool,
 }
 
@@ -156,6 +159,7 @@ impl RestoreSummary {
         let text = TextParts {
             data: data.unwrap_or_else(|| restores.clone()),
             is_copy: context.args.copy,
+            replaces_data: true,
             ..TextParts::default()
         };
 
@@ -174,6 +178,7 @@ impl RestoreSummary {
             text,
             writes: Vec::new(),
             notes: Vec::new(),
+            note_kinds: Vec::new(),
             client_url_lines: Vec::new(),
             keys: None,
             revision: None,
@@ -195,14 +200,36 @@ impl RestoreSummary {
     }
 
     /// Adds the notes that the plan does not have yet, and returns them.
-    pub(super) fn add_notes(&mut self, notes: impl IntoIterator<Item = String>) -> &[String] {
-        let known = self.notes.len();
-        for note in notes {
-            if !self.notes.contains(&note) && !self.source.as_ref().is_some_and(|origin| origin.is_repeated_by(&note)) {
-                self.notes.push(note);
+    pub(super) fn add_notes(&mut self, notes: impl IntoIterator<Item = impl Into<PlanNote>>) -> Vec<PlanNote> {
+        let mut added = Vec::new();
+        for note in notes.into_iter().map(Into::into) {
+            // The real run reports each hazard again, but its numbers may have changed.
+            let is_known = self.notes.contains(&note.message) || (note.kind.is_hazard() && self.has_note(note.kind));
+            if !is_known && self.applies(note.kind) {
+                self.notes.push(note.message.clone());
+                self.note_kinds.push(note.kind);
+                added.push(note);
             }
         }
-        &self.notes[known..]
+        added
+    }
+
+    fn has_note(&self, kind: NoteKind) -> bool {
+        self.note_kinds.contains(&kind)
+    }
+
+    /// Checks whether a note of this kind from an engine belongs into the plan.
+    const fn applies(&self, kind: NoteKind) -> bool {
+        match kind {
+            NoteKind::Origin => false,
+            // A rehearsal reads the bucket, but must never be recorded there.
+            NoteKind::Unrecorded => !self.text.is_copy,
+            // The servers may receive the previous data as a file, which they take for a backup.
+            NoteKind::DiscardedData | NoteKind::NewerData | NoteKind::OtherCluster | NoteKind::ClusterServing => {
+                !matches!(self.method, RestoreMethod::OnlineUndo)
+            }
+            _ => true,
+        }
     }
 
     pub(super) const fn question(&self) -> &'static str {
@@ -239,38 +266,39 @@ impl RestoreSummary {
             | RestoreMethod::OfflineUndo
             | RestoreMethod::OfflineUndoAndReset => format!("Return {servers} to {data}"),
             RestoreMethod::BuildMembers | RestoreMethod::ShowUndoSteps => {
-                format!("Build the members' data directories from {data}")
+                format!("Build the data directories of {servers} from {data}")
             }
         }
     }
 
     pub(super) fn to_text(&self) -> String {
-        let mut text = PlanText::default();
-        text.sentence(&self.headline());
-        self.source.iter().for_each(|origin| text.origin(origin));
-
+        let mut body = PlanText::default();
         match self.loss {
             Some(loss) if self.text.is_copy => {
-                text.sentence(&format!("The real cluster is not changed, and the copy lacks {loss}"));
+                let loss = RestoreLoss { drops_leases: false, ..loss };
+                body.sentence(&format!("The real cluster is not changed, and the copy lacks {loss}"));
             }
-            Some(loss) => {
-                let is_serving = self.method == RestoreMethod::Online;
-                text.loss(&PlannedLoss { loss, discards: self.discards.as_ref(), is_serving }, self.text.counts_leases);
-            }
-            None => text.sentence(&format!("This loses {}", self.loses)),
+            Some(loss) => body.loss(&PlannedLoss {
+                loss,
+                discards: self.discards.as_ref(),
+                is_serving: self.method == RestoreMethod::Online,
+                replaces_data: self.text.replaces_data,
+            }),
+            None => body.sentence(&format!("This loses {}", self.loses)),
         }
 
         if !self.text.effect.is_empty() {
-            text.sentence(&self.text.effect);
+            body.sentence(&self.text.effect);
         }
-        text.excluded(&self.excluded);
-
+        body.excluded(&self.excluded);
         if !self.writes.is_empty() {
             let paths: Vec<String> = self.writes.iter().map(|path| path.display().to_string()).collect();
-            text.sentence(&format!("This writes {}", sentence_list(&paths)));
+            body.sentence(&format!("This writes {}", sentence_list(&paths)));
         }
-        let notes = self.notes.iter().filter(|note| output::is_verbose() || !self.text.verbose_notes.contains(note));
-        notes.for_each(|note| text.note(note));
+
+        let notes = note::with_kinds(&self.notes, &self.note_kinds);
+        let outline = PlanOutline { headline: self.headline(), origin: self.source.as_ref(), body, notes };
+        let mut text = PlanText(outline.render());
 
         if !self.client_url_lines.is_empty() {
             text.note(
@@ -328,36 +356,19 @@ impl RestoreSummary {
     pub(super) fn finish(
         &mut self,
         format: OutputFormat,
-        notes: Vec<String>,
+        notes: Vec<PlanNote>,
         advice: &[String],
     ) -> Result<(), AppError> {
-        let mut new_notes = PlanText::default();
-        self.add_notes(notes).iter().for_each(|note| new_notes.note(note));
-
-        if !output::print_structured(self, format)? {
-            output::print_stderr(&new_notes.0);
-            output::print_stdout(&closing_text(&self.notes, advice))?;
+        let notes = self.add_notes(notes);
+        if output::print_structured(self, format)? {
+            return Ok(());
         }
-        Ok(())
-    }
-}
+        output::print_stderr(&PlanOutline { notes, ..PlanOutline::default() }.render());
 
-/// Formats the closing paragraphs. The warning about authentication is repeated, because `--yes` skips over the plan.
-fn closing_text(notes: &[String], advice: &[String]) -> String {
-    let reminder = notes.iter().any(|note| note == DISABLES_AUTH_NOTE).then_some(AUTH_DISABLED_REMINDER);
-    advice.iter().map(String::as_str).chain(reminder).map(|paragraph| output::format_advice(paragraph, 0)).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn closing_text_repeats_only_the_warning_about_authentication() {
-        let reminder = output::format_advice(AUTH_DISABLED_REMINDER, 0);
-        for (note, is_repeated) in [(DISABLES_AUTH_NOTE, true), ("the revision will be bumped", false)] {
-            let text = closing_text(&[note.to_owned()], &["Restored 3 keys.".to_owned()]);
-            assert_eq!(text.ends_with(&reminder), is_repeated, "{text}");
-        }
+        // The warning about authentication is repeated, because `--yes` skips over the plan.
+        let reminder = self.text.disables_auth.then_some(AUTH_DISABLED_REMINDER);
+        let paragraphs = advice.iter().map(String::as_str).chain(reminder);
+        let closing: String = paragraphs.map(|paragraph| output::format_advice(paragraph, 0)).collect();
+        Ok(output::print_stdout(&closing)?)
     }
 }

@@ -6,9 +6,11 @@ use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
 use quorate_recovery::offline::decision::RequestedData;
 use quorate_snapshot::archive::local_moment;
+use quorate_snapshot::store::folder::FolderName;
 
 use super::args::RestoreArgs;
 use crate::cli::etcd::restore_driver::absolute_if_path;
+use crate::cli::moment::spelled_out;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BucketFolder {
@@ -88,9 +90,13 @@ pub(super) fn readings(args: &RestoreArgs) -> Result<(SourceReading, Option<Sour
     source.map(check_scheme).transpose()?;
     let Some(path) = source.and_then(s3_path) else {
         let data = match (source, to) {
-            (Some(_), Some(_)) => return Err(TwoSelections.into()),
+            (Some(name), Some(to)) => {
+                let whole = FolderName::parse(name).filter(|name| name.moment.is_none()).ok_or(TwoSelections)?;
+                let moment = if let RequestedData::Named(moment) = to { moment } else { String::new() };
+                RequestedData::Named(absolute_if_path(&format!("{}{moment}", whole.folder))?)
+            }
             (Some(name), None) if is_moment(name) => moment(name)?,
-            (Some(name), None) => RequestedData::Named(absolute_if_path(name)?),
+            (Some(name), None) => RequestedData::Named(absolute_if_path(&spelled_out(name)?)?),
             (None, Some(moment)) => moment,
             (None, None) if args.undo => RequestedData::Previous,
             (None, None) => RequestedData::Newest,

@@ -6,6 +6,7 @@ use quorate_base::datadir::DataDir;
 use quorate_base::durable::{self, PRIVATE_FILE_MODE, WriteError};
 use quorate_base::host;
 use quorate_base::text::json_file;
+use quorate_plan::external::members::ExternalMember;
 use quorate_plan::external::problems::Rollback;
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,9 @@ pub struct ExternalRecord {
     pub previous_cluster: Option<PreviousCluster>,
     /// The last time that etcd went back, until the operator acknowledges it or a day has passed.
     pub rollback: Option<Rollback>,
+    /// The voters that etcd had when it last had a quorum.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub voters: Vec<ExternalMember>,
 }
 
 /// A cluster ID that the endpoints used to have.

@@ -4,6 +4,7 @@
 //! [`problems`] turns observations into the problems that `quorate status` reports.
 
 pub mod history;
+pub mod members;
 pub mod problems;
 
 /// What an endpoint reported when it was asked for its status.

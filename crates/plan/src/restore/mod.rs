@@ -9,13 +9,16 @@
 //!
 //! [`method`] comes before all of this, and chooses what `quorate restore` does. [`survivors`] then keeps it from
 //! choosing a backup over the data of another server, and [`late_writes`] from splitting a cluster that is serving.
+//! [`hazards`] derives the warnings about the chosen backup, each of which is a [`note`] with a kind.
 
+pub mod hazards;
 mod identity;
 pub mod intent;
 mod interruption;
 pub mod late_writes;
 pub mod loss;
 pub mod method;
+pub mod note;
 mod retired;
 pub mod survivors;
 
@@ -97,12 +100,12 @@ pub fn check_not_empty(keys: u64, allow_empty: bool) -> Result<(), RestoreRefusa
 }
 
 /// The note for a restore that disables authentication.
-pub const DISABLES_AUTH_NOTE: &str = "authentication is enabled now, but is disabled in the restored data. After the \
+const DISABLES_AUTH_NOTE: &str = "authentication is enabled now, but is disabled in the restored data. After the \
     restore, every client has full access, including anyone who can reach a URL in client-urls-open, and the URLs in \
     client-urls-password are not served. A server with root-password-file enables authentication again before it serves \
     those URLs";
 
-/// The closing line of a restore whose plan had [`DISABLES_AUTH_NOTE`].
+/// The closing line of a restore that has disabled authentication.
 pub const AUTH_DISABLED_REMINDER: &str = "Authentication is disabled in the restored data, so every client has full access until you or root-password-file \
      enable it again.";
 

@@ -38,12 +38,6 @@ diagnostic!(NoBackups => NoGoodSnapshot(
 ));
 
 #[derive(Debug, thiserror::Error)]
-#[error("there are newer backups that are signed with another token, such as {0}, so it was rotated or replaced")]
-struct NewerToken(String);
-
-diagnostic!(NewerToken => WrongToken("pass the cluster's newest token with --token-file FILE"));
-
-#[derive(Debug, thiserror::Error)]
 #[error("this server's own data, at revision {revision}, is newer than the backups")]
 struct OwnDataIsNewer {
     revision: i64,
@@ -104,7 +98,7 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
     };
 
     found.notes.extend(catalog.rival_notes(history).into_iter().chain(catalog.rollback_note(history)));
-    if let Some(newer) = catalog.newer_with_other_token(&newest).map(|name| ErrorReport::of(&NewerToken(name))) {
+    if let Some(newer) = catalog.newer_token_shortfall(&newest) {
         found.own_shortfall = Some(newer.clone());
         found.backups_failure.get_or_insert(newer);
     }

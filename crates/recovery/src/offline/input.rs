@@ -12,10 +12,9 @@ use quorate_plan::restore::loss::RestoreLoss;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::archive::restore::ReplayHistory;
 use quorate_snapshot::catalog::served;
-use quorate_snapshot::fetch::{
-    BackupOrigin, FetchOptions, FetchStep, FetchedBackup, Provenance, ResolvedBackup, ScratchDir,
-};
+use quorate_snapshot::fetch::{FetchOptions, FetchStep, FetchedBackup, ResolvedBackup, ScratchDir};
 use quorate_snapshot::protection::keyring::BackupKeys;
+use quorate_snapshot::provenance::{BackupOrigin, Provenance};
 use quorate_snapshot::store::source::SnapshotSource;
 use quorate_snapshot::verify::SnapshotUsage;
 
@@ -88,7 +87,7 @@ impl RestoredBackup {
         }
     }
 
-    /// Returns where the data comes from, and the warnings about its choice.
+    /// Returns the notes about the choice of the data.
     pub(super) fn notes(&self, config: &Config) -> Vec<String> {
         let unencrypted = (self.resolved.is_encrypted() && !config.snapshot.encryption.is_on()).then(|| {
             "the backup is encrypted, but encryption is off on this server, so its new backups will be unencrypted. \
@@ -172,7 +171,7 @@ impl RestoredBackup {
         let loss = revision::loss_by(data, &origin, operation.options.keep_leases).reaching(backed_up);
 
         operation.input = input;
-        operation.provenance = self.provenance;
+        operation.provenance = Provenance { manifest: manifest.clone().map(Box::new), ..self.provenance };
         if let Some(manifest) = manifest {
             operation.seal = BackupKeys::load().seal_of(manifest);
             // Restoring another node's snapshot must not make this server the owner of that node's other snapshots.
@@ -199,8 +198,9 @@ impl FetchedInput {
         let outcome = source.checked(outcome).await;
         let mut report = outcome.map_err(|failure| failure.to_report().renamed(&path.display().to_string(), shown))?;
 
-        report.notes.splice(0..0, self.origin.moment_note().into_iter().chain(notes.clone()));
+        report.prepend_notes(self.origin.notes().into_iter().chain(notes.iter().cloned().map(Into::into)));
+        let origin = BackupOrigin { is_own: report.is_own_backup, ..self.origin.clone() };
         let from = if matches!(source, SnapshotSource::File { .. }) { path.clone() } else { shown.into() };
-        Ok(RecoveryReport { from: Some(from), origin: Some(self.origin.clone()), loss: Some(self.loss), ..report })
+        Ok(RecoveryReport { from: Some(from), origin: Some(origin), loss: Some(self.loss), ..report })
     }
 }

@@ -35,10 +35,11 @@ use quorate_etcd::settings::ListenAddresses;
 use quorate_plan::recovered::guards_first_start;
 use quorate_plan::restore::LocalCas;
 use quorate_plan::restore::intent::RestoreObstacle;
+use quorate_plan::restore::note::{NoteKind, PlanNote};
 use quorate_plan::restore_vote::AcceptorState;
 use quorate_plan::revision::RESTART_WATCHERS_WARNING;
 use quorate_plan::start::{DataState, KnownSnapshot};
-use quorate_snapshot::fetch::Provenance;
+use quorate_snapshot::provenance::Provenance;
 
 use crate::build::ExpectedCluster;
 use crate::data_lock::lock_data;
@@ -63,7 +64,7 @@ use crate::{
 };
 
 /// The warning for a restore or undo whose server is not serving yet, and has therefore written no timeline record.
-pub const UNRECORDED_WARNING: &str = "the bucket has no record of this operation until the server is serving. If all \
+const UNRECORDED_WARNING: &str = "the bucket has no record of this operation until the server is serving. If all \
     servers are lost before then, a recovery from the bucket brings back the replaced data";
 
 /// Where the new data comes from.
@@ -87,7 +88,7 @@ impl DataSource {
         })
     }
 
-    /// Returns where a backup comes from, and the warnings about its choice.
+    /// Returns the notes about the choice of a backup.
     fn notes(&self, config: &Config) -> Vec<String> {
         if let Self::Backup(backup) = self { backup.notes(config) } else { Vec::new() }
     }
@@ -186,7 +187,7 @@ pub async fn recover_as_requested(
     let warning = unrecorded_warning(&access.config, &options);
     let reset = RecoveryOptions { action: RecoveryAction::Reset, no_pre_restore_snapshot: true, ..options };
     let mut after = recover(&access.config, &reset, control, progress).await?;
-    after.notes.extend(warning);
+    after.prepend_notes(warning);
     Ok(RecoveryReport { from: report.from, old: report.old, ..after })
 }
 
@@ -230,6 +231,7 @@ async fn recover_this_server(
     let source_datastore = binary::datastore(config, data);
     let needed_etcd = needed_etcd(config, data, &program);
     let own_backups = known_backups::locator(config, data);
+    let was_recovered = unserved::load(data).is_some();
     let mut operation = RecoveryOperation {
         input: SnapshotInput::default(),
         config,
@@ -289,18 +291,19 @@ async fn recover_this_server(
     let is_partial = !peers.silent.is_empty() || peers.fresher_node().is_some() || source_datastore.is_shared();
     report.loss = report.loss.map(|loss| loss.uncounted_if(is_partial));
 
-    report.notes.splice(0..0, first_notes);
+    report.prepend_notes(first_notes);
     if kind == OperationKind::Reset {
-        if let Some((kept, _)) = report.revision {
+        // The backups have no timeline for recovered data that has never been served, so they cannot be compared.
+        if let Some((kept, _)) = report.revision.filter(|_| !was_recovered) {
             let note = Box::pin(newer_backup_note(&own_backups, kept, &config.invocation, options.dry_run)).await;
-            report.notes.splice(0..0, note);
+            report.prepend_notes(note);
         }
         // The other members may have applied writes that this member never received.
         if report.members_before > 1 {
             report.notes.push(RESTART_WATCHERS_WARNING.into());
         }
     }
-    report.notes.extend(unrecorded_warning(config, options));
+    report.prepend_notes(unrecorded_warning(config, options));
 
     Ok(RecoveryReport {
         silent: peers.silent,
@@ -343,14 +346,14 @@ async fn snapshot_to_suggest(
 
 /// Returns [`UNRECORDED_WARNING`] if the operation discards data that the bucket may have, and its command ends before
 /// the server is serving.
-fn unrecorded_warning(config: &Config, options: &RecoveryOptions) -> Option<String> {
+fn unrecorded_warning(config: &Config, options: &RecoveryOptions) -> Option<PlanNote> {
     let is_undo = matches!(options.action, RecoveryAction::Undo { .. });
     let is_rollback = matches!(options.action, RecoveryAction::Restore { .. })
         && (options.intent.is_forced() || !options.intent.wants_newest());
     let discards = !options.dry_run && (is_undo || is_rollback || options.leaves_stalled_restore);
     // After `--undo-reset`, the server may have to wait for the other servers.
     let ends_early = options.caller == RecoveryProcess::Command || (is_undo && !options.intent.is_planned());
-    (discards && ends_early && config.snapshot.s3.is_on).then(|| UNRECORDED_WARNING.to_owned())
+    (discards && ends_early && config.snapshot.s3.is_on).then(|| NoteKind::Unrecorded.note(UNRECORDED_WARNING))
 }
 
 /// Retires this server's data, so that it takes the cluster's data at its next start.

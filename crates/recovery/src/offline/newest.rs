@@ -7,6 +7,7 @@ use quorate_config::Config;
 use quorate_plan::restore::intent::{RestoreEntrance, RestoreObstacle};
 use quorate_plan::restore::method::ServerActivity;
 use quorate_plan::snapshot_select::LATEST;
+use quorate_snapshot::store::folder::FolderName;
 
 use crate::offline::assess::assess;
 use crate::options::RecoveryOptions;
@@ -19,13 +20,16 @@ pub(super) fn obstacles(found: &RecoveryAssessment) -> Vec<&ErrorReport> {
 /// Returns the backup to restore for `name`. That is `name` itself, unless the choice is left to quorate.
 pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &str) -> Result<String, AppError> {
     // `quorate restore` has already made the choice.
-    let is_chosen = options.intent.entrance == RestoreEntrance::Restore || name.contains('/');
+    let folder = FolderName::parse(name);
+    let is_chosen = options.intent.entrance == RestoreEntrance::Restore || (name.contains('/') && folder.is_none());
     if is_chosen || !options.intent.wants_newest() {
         return Ok(name.to_owned());
     }
 
+    let is_bucket_only = config.snapshot.s3.is_asked || folder.is_some();
+    let s3 = folder.as_ref().map(FolderName::s3_options).unwrap_or_default();
     let request = AssessRequest {
-        access: BackupAccess { is_bucket_only: config.snapshot.s3.is_asked, ..BackupAccess::default() },
+        access: BackupAccess { s3, is_bucket_only, ..BackupAccess::default() },
         needs_backups: true,
         needs_comparison: !options.intent.is_forced(),
         is_quick: true,
@@ -47,11 +51,12 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
         };
     };
 
+    let newest = &format!("{}{newest}", folder.map(|name| name.folder).unwrap_or_default());
     if options.intent.stops_at(RestoreObstacle::NewerData)
         && let Some(&obstacle) = obstacles(&found).first()
     {
         // For `quorate restore`, `@latest` would also include this server's own backups.
-        let source = if config.snapshot.s3.is_asked { newest.as_str() } else { "@latest" };
+        let source = if is_bucket_only { newest.as_str() } else { "@latest" };
         let accept = config.invocation.restore_action(&[source, "--accept-loss"]);
         return Err(with_override(obstacle.clone(), newest, accept).into());
     }

@@ -179,6 +179,10 @@ fn assemble(
     let state = Arc::new(services.create()?);
 
     let mut tasks = start_tasks(&state, listeners, port.remote);
+    tasks.spawn(
+        "after-member-change",
+        quorate_services::snapshots::after_event::after_member_change(state.snapshots.clone(), service.clone()),
+    );
     tasks.spawn("external", monitor::run(state.clone(), service, health));
     tasks.spawn("storage", storage_monitor.without_etcd().run());
     tasks.spawn_finite("on-event", on_event::run(event_runner));

@@ -227,7 +227,12 @@ pub(super) async fn restore_new_cluster(
                 log_failure!(warn, ErrorReport::of(&error), "cannot schedule a snapshot of the restored data");
             }
 
-            report.notes.iter().for_each(|note| tracing::warn!("{note}"));
+            let mut notes = report.notes_with_kinds();
+            notes.sort_by_key(|note| note.kind);
+            for note in notes {
+                tracing::warn!("{}", note.message);
+            }
+
             let from = report.from.as_ref().map(|from| from.display().to_string());
             let keys = report.keys;
             let dropped_leases = report.dropped.leases;

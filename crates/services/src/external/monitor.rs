@@ -10,6 +10,7 @@ use quorate_base::job::blocking;
 use quorate_base::{clock, log_failure};
 use quorate_etcd::cluster::external_record::{ExternalRecord, PreviousCluster};
 use quorate_plan::external::history::EtcdProgress;
+use quorate_plan::external::members::voters;
 use quorate_plan::external::problems::Rollback;
 use quorate_snapshot::external::progress_of;
 use quorate_snapshot::list;
@@ -68,6 +69,9 @@ pub async fn run(state: Arc<ServerState>, service: Arc<ExternalService>, health:
             let mut record = service.record();
             if update_cluster_id(&mut record, &facts.cluster_id) {
                 highest = None;
+            }
+            if !facts.member_list.is_empty() {
+                record.voters = voters(&facts.member_list);
             }
 
             let before = highest.or(newest.as_ref().map(progress_of)).unwrap_or_default();

@@ -102,8 +102,7 @@ async fn prepare_all(
             node: node.clone(),
             report: Box::new(ErrorReport::of(&failure)),
         });
-        let PrepareResponse { has_kubernetes_keys, is_auth_enabled, .. } = own;
-        if (PrepareResponse { has_kubernetes_keys, is_auth_enabled, ..prepared? }) != own {
+        if (PrepareResponse { contents: own.contents.clone(), ..prepared? }) != own {
             return Err(RestoreAllError::DataDiffers { node }.into());
         }
     }

@@ -41,14 +41,14 @@ use quorate_base::error::{AppError, ErrorReport, system_error};
 use quorate_base::job::{JobControl, ProgressReporter, blocking, blocking_future};
 use quorate_base::{clock, durable, log_failure, random};
 use quorate_plan::restore::check_not_empty;
+use quorate_plan::restore::note::NoteKind;
 use quorate_plan::revision::{RESTART_WATCHERS_WARNING, RevisionBump};
 use quorate_recovery::build::DroppedLeases;
 use quorate_recovery::drill::RestoreDrill;
 use quorate_recovery::isolated_etcd::IsolatedEtcdError;
 use quorate_recovery::late_writes::LateWriteCheck;
 use quorate_recovery::operation::RESERVED_FREE_BYTES;
-use quorate_recovery::{authentication, backup_plan, identity, revision};
-use quorate_snapshot::kubernetes;
+use quorate_recovery::{backup_plan, identity, review, revision};
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::verify::VerifyOptions;
 use source::RestoreSource;
@@ -154,7 +154,8 @@ async fn restore_from(
     let size = std::fs::metadata(&source.backup.path).map_or(0, |found| found.len());
     let mut plan = draft_plan(state, request, &participants, source, size).await?;
 
-    let had_auth = contents::serves_with_auth(state).await;
+    // The build may consume the file, so the backup is reviewed first.
+    let review = contents::review(state, request, source).await?;
     if request.undo.is_none() {
         mixed_versions::check(participants.outdated.clone(), request, &source.backup.path, job).await?;
     }
@@ -167,11 +168,22 @@ async fn restore_from(
         dispatch::prepare_and_stop(state, &preparation, source.for_build(), job).await?
     };
 
-    let PrepareResponse { revision, keys, dropped, has_kubernetes_keys: kubernetes, .. } = data;
-    let auth = authentication::change(&state.context.config, had_auth, data.is_auth_enabled);
-    plan.notes.extend(dropped.note().into_iter().chain(auth.note()));
-    plan.notes.extend(kubernetes.then(|| kubernetes::STOP_CONTROLLERS.to_owned()));
-    Ok(RestorePlan { revision, keys, dropped, kubernetes, disables_auth: auth.disables_auth(), ..plan })
+    let PrepareResponse { revision, keys, dropped, contents, .. } = data;
+    let mut notes = review.notes(&contents);
+    if let Some(origin) = &mut plan.origin {
+        origin.is_own = review.is_own();
+        notes.extend(origin.notes());
+    }
+
+    let is_about_choice = |kind| {
+        matches!(kind, NoteKind::Origin | NoteKind::DoubtfulBackup | NoteKind::NewerData | NoteKind::DiscardedData)
+    };
+    plan.source_notes.extend(notes.iter().filter(|note| is_about_choice(note.kind)).map(|note| note.message.clone()));
+    plan.prepend_notes(notes);
+
+    let kubernetes = contents.has_kubernetes_keys;
+    let disables_auth = review.auth_change(&contents).disables_auth();
+    Ok(RestorePlan { revision, keys, dropped, kubernetes, disables_auth, ..plan })
 }
 
 /// Builds the part of the plan that is known without reading the snapshot, whose file has `size` bytes. Fails if a
@@ -232,6 +244,7 @@ async fn draft_plan(
         servers: roles,
         dropped: DroppedLeases::default(),
         notes: source.notes.iter().cloned().chain(note).chain(for_others).chain(for_watchers).collect(),
+        note_kinds: Vec::new(),
         source_notes: source.notes.clone(),
         kubernetes: false,
         disables_auth: false,
@@ -253,8 +266,11 @@ async fn dry_run(
     let (passed, leases) = contents::inspect(source, VerifyOptions { skip_hash }, job)?;
     check_not_empty(passed.keys, request.allow_empty || request.undo.is_some())?;
 
+    let program = &prepare::isolated_program(context);
+    let dropped = if keeps_leases(request) { DroppedLeases::default() } else { leases };
+    let contents = review::predicted_contents(&passed, dropped, Some(program.version))?;
+
     if !request.preview {
-        let program = &prepare::isolated_program(context);
         let dir = &context.data.db();
         let trying = job.step_reporter("testing the snapshot with an isolated etcd");
         let drill = RestoreDrill { config: &context.config, program, dir, skip_hash };
@@ -274,17 +290,18 @@ async fn dry_run(
         // The real restore computes the bump again, from a later time and revision.
         let after = bump.apply(passed.revision)?;
         plan.bumped_revision = Some(after);
-        plan.notes.push(quorate_api::restore_all::bump_note(passed.revision, after));
+        plan.prepend_notes([NoteKind::Detail.note(format!(
+            "the revision will be bumped from {} to about {after}, so that clients that watch keys list them again",
+            passed.revision
+        ))]);
     }
 
-    let dropped = if keeps_leases(request) { DroppedLeases::default() } else { leases };
     Ok(PrepareResponse {
         revision: passed.revision,
         keys: passed.keys.saturating_sub(dropped.keys),
         hash_kv: passed.hash_kv,
         dropped,
-        has_kubernetes_keys: passed.has_kubernetes_keys,
-        is_auth_enabled: passed.auth_enabled,
+        contents,
     })
 }
 

@@ -25,8 +25,8 @@ use quorate_recovery::preload::preload_prepared;
 use quorate_recovery::source::SnapshotInput;
 use quorate_recovery::swap;
 use quorate_recovery::vote::VoteRecord;
-use quorate_snapshot::fetch::Provenance;
 use quorate_snapshot::protection::keyring::LentFileKey;
+use quorate_snapshot::provenance::Provenance;
 
 use crate::context::ServerContext;
 use crate::restore_all::error::RestoreAllError;
@@ -207,7 +207,6 @@ async fn build(
         keys: data.map_or(0, |data| data.keys),
         hash_kv: data.map_or(0, |data| data.hash_kv),
         dropped: prepared.report.dropped,
-        has_kubernetes_keys: prepared.report.has_kubernetes_keys,
-        is_auth_enabled: prepared.report.is_auth_enabled,
+        contents: prepared.report.contents,
     })
 }

@@ -16,10 +16,11 @@ use quorate_plan::snapshot_select::LATEST;
 use quorate_recovery::backup_plan;
 use quorate_recovery::revision::database_revision;
 use quorate_snapshot::catalog::Catalog;
-use quorate_snapshot::fetch::{Provenance, ResolvedBackup, listed_from};
+use quorate_snapshot::fetch::{ResolvedBackup, listed_from};
 use quorate_snapshot::list;
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::protection::keyring::BackupKeys;
+use quorate_snapshot::provenance::Provenance;
 use quorate_snapshot::store::locate::{SnapshotLocator, with_rke1_dirs};
 use quorate_snapshot::store::select::{LocatedSnapshot, log_notice};
 

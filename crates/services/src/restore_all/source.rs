@@ -17,9 +17,10 @@ use quorate_recovery::archive_tail;
 use quorate_recovery::known_backups::point_before;
 use quorate_recovery::options::StagedBackup;
 use quorate_recovery::source::SnapshotInput;
-use quorate_snapshot::fetch::{BackupOrigin, FetchOptions, FetchedBackup, Provenance, ScratchDir};
+use quorate_snapshot::fetch::{FetchOptions, FetchedBackup, ScratchDir};
 use quorate_snapshot::protection::decrypt::KeyMissing;
 use quorate_snapshot::protection::keyring::{BackupKeys, LentFileKey};
+use quorate_snapshot::provenance::{BackupOrigin, Provenance};
 use quorate_snapshot::store::select::LocatedSnapshot;
 use quorate_snapshot::store::source::{SnapshotSource, suggests_damage};
 use quorate_snapshot::verify::{SnapshotUsage, VerifiedSnapshot};
@@ -173,8 +174,9 @@ pub(super) async fn resolve(
 
     // A bare name keeps the checks of the signature that a path would skip.
     let exact_name = match &found.place {
-        MatchPlace::Here(resolved) if request.snapshot.contains('/') => resolved.location(),
-        MatchPlace::Here(resolved) if resolved.snapshot().is_none() => resolved.exact_name(),
+        MatchPlace::Here(resolved) if request.snapshot.contains('/') || resolved.snapshot().is_none() => {
+            resolved.exact_name()
+        }
         _ => found.name.clone(),
     };
     let copied_from = if let MatchPlace::OtherServer(offer) = &found.place { Some(offer.url.clone()) } else { None };
@@ -188,6 +190,7 @@ pub(super) async fn resolve(
     };
 
     let notes = [notes, provenance.notes.clone(), backup.notes.clone()].concat();
+    let provenance = Provenance { manifest: backup.manifest.clone().map(Box::new), ..provenance };
     let source = RestoreSource {
         backup,
         verified,

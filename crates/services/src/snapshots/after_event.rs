@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_base::backoff::Backoff;
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
-use quorate_base::{durable, log_failure};
+use quorate_base::{durable, faults, log_failure};
 use quorate_etcd::data_state::data_version;
 use quorate_plan::retention::RetentionPolicy;
 use quorate_plan::snapshot_name::NamePrefix;
@@ -16,12 +16,13 @@ use quorate_snapshot::list;
 use quorate_snapshot::manage::prune::{self, RetentionScope};
 use quorate_snapshot::store::local::LocalStore;
 
+use crate::external::ExternalService;
 use crate::retry::{AttemptOutcome, SNAPSHOT_BACKOFF, retry_while_serving};
 use crate::snapshots::manage;
 use crate::snapshots::save::{SaveCommand, save_in_background};
 use crate::snapshots::service::{
-    DRILL_REASON, INITIAL_UPLOAD_REASON, REPAIR_REASON, RESTORE_REASON, ROTATION_REASON, SnapshotService,
-    UPGRADE_REASON, dir, owner,
+    DRILL_REASON, INITIAL_UPLOAD_REASON, MEMBER_CHANGE_REASON, REPAIR_REASON, RESTORE_REASON, ROTATION_REASON,
+    SnapshotService, UPGRADE_REASON, dir, owner,
 };
 use crate::token::{ReplacedSeals, TokenService};
 
@@ -29,6 +30,8 @@ use crate::token::{ReplacedSeals, TokenService};
 const ROTATION_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
 /// How long the snapshot waits for the archive after a restart of etcd, so that it can serve as a base.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the voters of an external etcd are compared. Members that are replaced in quick succession share a snapshot.
+const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SnapshotEvent {
@@ -40,6 +43,7 @@ pub(super) enum SnapshotEvent {
     Repair,
     /// An external etcd has gone back, and the bucket has no snapshot of its present data.
     Rollback,
+    MemberChange,
 }
 
 /// Takes a snapshot after `quorate restore` has set up a new machine. Until then, the bucket has nothing that shows
@@ -91,6 +95,30 @@ pub async fn after_upgrade(service: Arc<SnapshotService>, decided: impl Future<O
     }
 }
 
+/// Takes a snapshot whenever the voters of an external etcd have changed, because a restore on a new machine builds data
+/// directories for the newest list of members in the backups. Runs until the server stops.
+pub async fn after_member_change(service: Arc<SnapshotService>, external: Arc<ExternalService>) {
+    let interval = faults::tunable("QUORATE_TEST_MEMBER_CHANGE_MS", MEMBER_CHECK_INTERVAL);
+    let mut backed_up = external.record().voters;
+
+    loop {
+        tokio::time::sleep(interval).await;
+
+        let voters = external.record().voters;
+        let of_newest = service.history().last_good.and_then(|manifest| manifest.external).map(|origin| origin.members);
+        if let Some(mut listed) = of_newest.filter(|listed| !listed.is_empty()) {
+            listed.sort();
+            backed_up = listed;
+        }
+
+        let is_due = !backed_up.is_empty() && voters != backed_up;
+        let can_save = external.view().serving.is_some();
+        if !is_due || (can_save && attempt(&service, SnapshotEvent::MemberChange).await == AttemptOutcome::Done) {
+            backed_up = voters;
+        }
+    }
+}
+
 pub(super) async fn retry<F: Future<Output = AttemptOutcome>>(
     service: &SnapshotService,
     backoff: Backoff,
@@ -127,6 +155,7 @@ async fn attempt_then(
         SnapshotEvent::FailedDrill => "after the failed drill",
         SnapshotEvent::Repair => "of the repaired member",
         SnapshotEvent::Rollback => "after etcd went back",
+        SnapshotEvent::MemberChange => "with the new members",
     };
     log_failure!(warn, report, "cannot take a snapshot {purpose}; retrying");
     AttemptOutcome::Failed
@@ -142,6 +171,7 @@ async fn back_up(service: &Arc<SnapshotService>, event: SnapshotEvent) -> Result
         SnapshotEvent::EmptyBucket | SnapshotEvent::Rollback => (NamePrefix::initial_upload(), INITIAL_UPLOAD_REASON),
         SnapshotEvent::FailedDrill => (NamePrefix::after_drill(), DRILL_REASON),
         SnapshotEvent::Repair => (NamePrefix::after_repair(), REPAIR_REASON),
+        SnapshotEvent::MemberChange => (NamePrefix::after_member_change(), MEMBER_CHANGE_REASON),
     };
 
     let config = service.settings();

@@ -59,9 +59,18 @@ pub(crate) const INITIAL_UPLOAD_REASON: &str = "initial-upload";
 pub(crate) const DRILL_REASON: &str = "after-drill";
 /// The `reason` in the manifest of a snapshot that is taken after a member's wrong data has been replaced.
 pub(crate) const REPAIR_REASON: &str = "after-repair";
+/// The `reason` in the manifest of a snapshot that is taken after the voters of an external etcd have changed.
+pub(crate) const MEMBER_CHANGE_REASON: &str = "after-member-change";
 /// The reasons of the snapshots that follow an event.
-pub(crate) const EVENT_REASONS: [&str; 6] =
-    [DRILL_REASON, INITIAL_UPLOAD_REASON, REPAIR_REASON, RESTORE_REASON, ROTATION_REASON, UPGRADE_REASON];
+pub(crate) const EVENT_REASONS: [&str; 7] = [
+    DRILL_REASON,
+    INITIAL_UPLOAD_REASON,
+    MEMBER_CHANGE_REASON,
+    REPAIR_REASON,
+    RESTORE_REASON,
+    ROTATION_REASON,
+    UPGRADE_REASON,
+];
 
 /// How long a status request waits for the snapshots to be listed again.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);

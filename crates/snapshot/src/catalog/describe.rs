@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use futures_util::future::join_all;
 use quorate_base::clock;
 use quorate_base::error::{ErrorCode, ErrorReport, diagnostic, with_given_flags};
-use quorate_base::text::{escape_control, format_ago};
+use quorate_base::text::{escape_control, format_ago, plural};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::authenticity::SignatureState;
@@ -22,6 +22,7 @@ use crate::catalog::Catalog;
 use crate::catalog::doubtful::OnlyDoubtful;
 use crate::list::{ListedSnapshot, SnapshotStatus};
 use crate::manifest::METADATA_DIR;
+use crate::provenance::NamedAs;
 use crate::store::SnapshotStore as _;
 
 /// The number of servers and of other histories that a message names.
@@ -61,6 +62,12 @@ diagnostic!(NotNewest => NewestStateMissing(
     "if another server still has its disk, recover on that server. If files were deleted from a versioned bucket, \
      bring them back"
 ));
+
+#[derive(Debug, thiserror::Error)]
+#[error("there are newer backups that are signed with another token, such as {0}, so it was rotated or replaced")]
+struct NewerToken(String);
+
+diagnostic!(NewerToken => WrongToken("pass the cluster's newest token with --token-file FILE"));
 
 /// Returns a name that always refers to `point`: the name of a snapshot, or `@REVISION:TIMELINE`.
 #[must_use]
@@ -318,22 +325,38 @@ impl Catalog {
         Some(format!("etcd was wiped or went back to older data after {time}. The data from before is {name}"))
     }
 
-    /// Returns a warning if the data at `point`, which was chosen as the newest of its kind, is not the newest state.
-    #[must_use]
-    pub fn newer_point_note(&self, history: &History, point: &ArchivePoint) -> Option<String> {
+    /// Returns a warning if newer data than `point` can be restored.
+    pub(crate) fn newer_point_note(
+        &self,
+        history: &History,
+        point: &ArchivePoint,
+        named: NamedAs<'_>,
+    ) -> Option<String> {
         let newest = self.newest(history)?;
-        let name = self.advised_name(history, &newest);
+        let name = format!("{}{}", escape_control(named.folder), self.advised_name(history, &newest));
         let time = zoned_second(newest.time_ms);
+        let this = if named.is_moment { "this moment" } else { "this snapshot" };
+
         if newest.point.timeline != point.timeline {
-            return Some(format!(
-                "the cluster was restored or reset after this snapshot. Its newest state is {name}, from {time}"
-            ));
+            // The restore that began the timeline of `point` may have no backup that the listing has found.
+            let is_later = history.age_of(&newest.point.timeline) < history.age_of(&point.timeline);
+            return is_later.then(|| {
+                format!("the cluster was restored or reset after {this}. Its newest state is {name}, from {time}")
+            });
         }
+
         let count = newest.point.revision - point.revision;
-        let revisions = if count == 1 { "1 revision".to_owned() } else { format!("{count} revisions") };
-        (count > 0 && newest.snapshot.is_none()).then(|| {
-            format!("the archive has {revisions} after this snapshot, up to {time}. For the newest data, use {name}")
+        let place = if newest.snapshot.is_none() { "the archive has" } else { "the backups have" };
+        (count > 0).then(|| {
+            let revisions = plural(count, "revision");
+            format!("{place} {revisions} after {this}, up to {time}. For the newest data, use {name}")
         })
+    }
+
+    /// Explains that the backups continue after `newest` with another token, if they do.
+    #[must_use]
+    pub fn newer_token_shortfall(&self, newest: &RestorablePoint) -> Option<ErrorReport> {
+        self.newer_with_other_token(newest).map(|name| ErrorReport::of(&NewerToken(name)))
     }
 
     /// Returns the newest state of the viewer's cluster, if that is newer than `revision` of the viewer's timeline.

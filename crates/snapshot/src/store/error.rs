@@ -33,6 +33,8 @@ pub(crate) enum LocateError {
     Timeout,
     #[error("cancelled")]
     Cancelled,
+    #[error("found no backups of this cluster in {0}")]
+    EmptyFolder(String),
     /// The `s3://` URL does not contain an object key.
     #[error("{0} is not a snapshot URL: expected s3://BUCKET/KEY")]
     NoKey(String),
@@ -62,6 +64,7 @@ diagnostic! { LocateError {
         "specify one of them: {} or {there}",
         shell::quote_path(here)
     ),
+    Self::EmptyFolder(_) => NoGoodSnapshot("check the folder, and pass the cluster's token with --token-file"),
     Self::NoKey(url) => Usage("specify a snapshot in the bucket, such as {}/{LATEST}", url.trim_end_matches('/')),
     Self::NotFound { hint: Some(hint), list, .. } => SnapshotNotFound("{hint} {}", list_command_hint(list)),
     Self::NotFound { hint: None, list, .. } => SnapshotNotFound(

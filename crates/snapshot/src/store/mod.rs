@@ -3,6 +3,7 @@
 //!
 //! To see how a name is resolved to a snapshot, start with `locate`. It uses these modules:
 //!
+//! - `folder` recognizes the name of a whole folder of backups.
 //! - `scope` decides which servers' snapshots count.
 //! - `select` finds the newest good snapshot among them.
 //! - `notice` reports what the search has skipped.
@@ -11,6 +12,7 @@
 //! If a located snapshot later turns out to be corrupt, `source` records that in the right store.
 
 pub(crate) mod error;
+pub mod folder;
 pub mod local;
 pub mod locate;
 pub(crate) mod notice;

@@ -1,0 +1,143 @@
+//! Decides which members `--members-out` builds data directories for.
+//!
+//! A member that gets no directory keeps its old data. If a majority is left out, it keeps serving beside the restored
+//! members, so the list must be as recent as possible, whichever backup is restored.
+
+use std::time::Duration;
+
+use quorate_base::error::{AppError, diagnostic};
+use quorate_base::text::escape_control;
+use quorate_config::RawOptions;
+use quorate_etcd::cluster::external_record::ExternalRecord;
+use quorate_etcd::cluster::record_file;
+use quorate_etcd::external::ExternalEtcd;
+use quorate_plan::external::members::{ExternalMember, voters};
+use quorate_plan::restore::hazards::Kinship;
+use quorate_snapshot::archive::describe::zoned_second;
+use quorate_snapshot::browse;
+use quorate_snapshot::provenance::RecordedMembers;
+use quorate_snapshot::verify::VerifyError;
+
+use crate::cli::etcd_snapshot::context::SnapshotContext;
+use crate::cli::etcd_snapshot::restore_build::DataDirBuilder;
+use crate::cli::external_access::{EtcdTarget, EtcdctlFlags};
+use crate::cli::plan_text;
+use crate::cli::request::block_on;
+
+/// How long etcd may take to list its members. It is often down during a restore.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A member's name and its peer URLs, as `InitialMembership::new` takes them.
+pub(in crate::cli) type MemberUrls = (String, Vec<String>);
+
+#[derive(Debug, thiserror::Error)]
+enum InitialClusterError {
+    #[error("--initial-cluster: `{0}` is not in the form NAME=URL")]
+    Entry(String),
+    #[error("--initial-cluster: {0} is not a URL such as http://10.0.0.1:2380")]
+    Url(String),
+}
+
+diagnostic!(InitialClusterError => InvalidMembership("list the members as NAME=PEER-URL,NAME=PEER-URL"));
+
+/// The members to build for.
+pub(super) struct MemberList {
+    pub members: Vec<MemberUrls>,
+    /// Says how old the list is, if it is from a backup.
+    pub note: Option<String>,
+}
+
+pub(in crate::cli) fn parse_initial_cluster(text: &str) -> Result<Vec<MemberUrls>, AppError> {
+    let mut members: Vec<MemberUrls> = Vec::new();
+    for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+        let (name, url) = entry.split_once('=').ok_or_else(|| InitialClusterError::Entry(escape_control(entry)))?;
+        let is_url = url.split_once("://").is_some_and(|(scheme, rest)| {
+            ["http", "https", "unix", "unixs"].contains(&scheme)
+                && !rest.is_empty()
+                && !rest.contains('/')
+                && (scheme.starts_with("unix")
+                    || rest.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()))
+        });
+        if !is_url {
+            return Err(InitialClusterError::Url(escape_control(url)).into());
+        }
+        match members.iter_mut().find(|(known, _)| known == name) {
+            Some((_, urls)) => urls.push(url.to_owned()),
+            None => members.push((name.to_owned(), vec![url.to_owned()])),
+        }
+    }
+    Ok(members)
+}
+
+/// Returns the members that etcd has now or that this server last saw, and otherwise the newest list in the backups.
+pub(super) fn find(
+    context: &SnapshotContext,
+    given: &RawOptions,
+    backup: &DataDirBuilder,
+) -> Result<MemberList, AppError> {
+    let as_urls = |voters: Vec<ExternalMember>| voters.into_iter().map(|one| (one.name, one.peer_urls)).collect();
+
+    if let Some(voters) = known_voters(context, given, backup.review.kinship).filter(|voters| !voters.is_empty()) {
+        return Ok(MemberList { members: as_urls(voters), note: None });
+    }
+
+    let (voters, time) = match backup.source.provenance.newest_members.clone() {
+        Some(RecordedMembers { voters, time }) => (voters, Some(time)),
+        None => {
+            (backup.source.record_if_corrupt(voters_in_backup(backup))?, plan_text::taken_at(&backup.source.origin))
+        }
+    };
+    let age = time.map_or_else(
+        || "whose age is unknown".to_owned(),
+        |time| format!("from {} ({})", zoned_second(time * 1000), plan_text::age(time)),
+    );
+    let note = format!(
+        "the members are those of the newest list in the backups, {age}. If they have changed since, list them with \
+         --initial-cluster"
+    );
+    Ok(MemberList { members: as_urls(voters), note: Some(note) })
+}
+
+/// Returns the voters of the cluster that this machine backs up or runs, unless the backup is from another cluster.
+fn known_voters(context: &SnapshotContext, given: &RawOptions, kinship: Kinship) -> Option<Vec<ExternalMember>> {
+    let data = &context.stores.data;
+    if kinship == Kinship::Other {
+        return None;
+    }
+
+    // `ETCDCTL_ENDPOINTS` may name any etcd, and this command has never read it.
+    let config = &context.config;
+    if config.external.is_none() && !data.external().exists() {
+        let record = record_file::load(data).ok()?.filter(|_| kinship == Kinship::Own)?;
+        let started =
+            record.servers.into_iter().filter(|server| !server.name.is_empty() && !server.peer_urls.is_empty());
+        return Some(started.map(|server| ExternalMember { name: server.name, peer_urls: server.peer_urls }).collect());
+    }
+
+    let external = EtcdctlFlags::default().resolve(config, given).ok().and_then(EtcdTarget::into_external);
+    let current = external.and_then(|external| block_on(current_voters(ExternalEtcd::new(external))).ok()?);
+    current.or_else(|| Some(ExternalRecord::load(data)?.voters))
+}
+
+/// Asks a member that has a quorum, because any other member may have an outdated list.
+async fn current_voters(etcd: ExternalEtcd) -> Option<Vec<ExternalMember>> {
+    let listing = async {
+        let source = etcd.source().await.ok().filter(|source| source.has_quorum)?;
+        etcd.members(&source.url).await.ok()
+    };
+    Some(voters(&tokio::time::timeout(LISTING_TIMEOUT, Box::pin(listing)).await.ok()??))
+}
+
+/// Returns the voters that the cluster had when the backup was taken. The manifest is preferred, because the member
+/// list in the database of etcd 3.4 can have stale entries.
+fn voters_in_backup(backup: &DataDirBuilder) -> Result<Vec<ExternalMember>, VerifyError> {
+    let origin = backup.source.provenance.manifest.as_ref().and_then(|manifest| manifest.external.as_ref());
+    if let Some(origin) = origin.filter(|origin| !origin.members.is_empty()) {
+        return Ok(origin.members.clone());
+    }
+
+    let snapshot = &backup.snapshot;
+    let stored = browse::members(&snapshot.database).map_err(|error| VerifyError::of(error, &snapshot.path, None))?;
+    let voting = stored.into_iter().filter(|member| !member.is_learner && !member.name.is_empty());
+    Ok(voting.map(|member| ExternalMember { name: member.name, peer_urls: member.peer_urls }).collect())
+}
