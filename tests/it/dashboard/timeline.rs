@@ -77,9 +77,9 @@ fn a_deletion_is_found_on_the_timeline_and_the_moment_before_it_is_restored() {
     let revision = &before[1..before.find(':').unwrap()];
     assert_eq!(browser.wait("#typed-note strong", revision), revision);
     browser.wait("#instead", "copy those keys back");
-    browser.wait("#origin", "The data is from");
     let timeline = &before[revision.len() + 2..];
     let shown = browser.wait("#plan", "");
+    assert!(!shown.contains("The data is from"), "the cluster's own data needs no origin: {shown}");
     assert!(!shown.contains(timeline), "the only history is named by its ID: {shown}");
     let lost = || {
         let sentence = browser.wait("#confirmation h2", "revisions");

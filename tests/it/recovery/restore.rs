@@ -20,7 +20,7 @@ fn a_running_cluster_returns_to_a_moment_and_back() {
     put(&cluster[0], "key", "bad");
     restore(&cluster[1], &["--yes"]).fails(ErrorCode::RestoreNotNeeded, &["undelete", "--to"]);
     restore(&cluster[1], &["--undo", "--yes"]).fails(ErrorCode::NoEarlierData, &[]);
-    restore(&cluster[1], &["--to", &good]).fails(ErrorCode::Usage, &["later changes: 1 so far", "--yes"]);
+    restore(&cluster[1], &["--to", &good]).fails(ErrorCode::Usage, &["1 later change so far", "--yes"]);
     let plan = json(&restore(&cluster[1], &["--to", &good, "--dry-run", "-o", "json"]));
     assert_eq!((plan["servers"].as_array().unwrap().len(), &plan["lost_revisions"]), (3, &1.into()), "{plan:#}");
     assert_eq!(value(&cluster[0], "key"), "bad");

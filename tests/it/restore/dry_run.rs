@@ -16,7 +16,9 @@ use crate::cluster::join::wait_for_voters;
 use crate::kit::{Cluster, Etcd, Node, eventually};
 
 /// The fields that may differ. Every other field of the report must be equal.
-const MAY_DIFFER: [&str; 7] = [
+const MAY_DIFFER: [&str; 8] = [
+    // The notes are compared by their text.
+    "note_kinds",
     // Only a real run does this.
     "pre_restore_snapshot",
     "is_verified",

@@ -4,6 +4,7 @@ mod bad_input;
 mod cancel;
 pub mod coordinated;
 mod dry_run;
+mod entrances;
 mod formats;
 mod identity;
 mod inside;
