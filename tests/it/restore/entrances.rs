@@ -25,7 +25,7 @@ enum Entrance {
     Rke1,
     Stopped,
     NewMachine,
-    Copy,
+    Rehearsal,
     /// RKE2's form, on a new machine.
     ServerFlag,
     RestoreIfNew,
@@ -34,13 +34,15 @@ enum Entrance {
     Export,
 }
 
-use Entrance::{Copy, DataDirOut, Export, MembersOut, NewMachine, RestoreIfNew, Rke1, Running, ServerFlag, Stopped};
+use Entrance::{
+    DataDirOut, Export, MembersOut, NewMachine, Rehearsal, RestoreIfNew, Rke1, Running, ServerFlag, Stopped,
+};
 
 /// Returns every entrance. A new entrance or target in the product does not compile until it has a row here.
 fn entrances() -> Vec<Entrance> {
     let of_entrance = |entrance| match entrance {
         RestoreEntrance::Restore => vec![Running, Rke1, Stopped, NewMachine],
-        RestoreEntrance::Rehearsal => vec![Copy],
+        RestoreEntrance::Rehearsal => vec![Rehearsal],
         RestoreEntrance::ServerFlag => vec![ServerFlag],
         RestoreEntrance::RestoreIfNew | RestoreEntrance::InitialImport => vec![RestoreIfNew],
     };
@@ -108,7 +110,7 @@ impl Entrance {
             Rke1 => server.quorate(&["etcd", "snapshot-restore", "--name", backup, "--dry-run", "--output=json"]),
             Stopped => restore(server, &[]),
             NewMachine => restore(&new, &[]),
-            Copy => restore(&new, &["--copy"]),
+            Rehearsal => restore(&new, &["--copy"]),
             MembersOut => new.quorate(&["restore", backup, "--members-out", &out, "--output=json"]),
             DataDirOut => {
                 new.quorate(&["etcd-snapshot", "restore", backup, "--data-dir-out", &out, "--target-version=3.6"])
@@ -184,7 +186,9 @@ fn cell(entrance: Entrance, kind: NoteKind) -> Result<(Backup, &'static str), &'
         NoteKind::AuthenticationDisabled => Ok((Backup::OverAuthentication, "every client has full access")),
         NoteKind::OtherCluster if !entrance.needs_server() => Err("there is no cluster to compare with"),
         NoteKind::OtherCluster => Ok((Backup::OfServingCluster, "from another cluster")),
-        NoteKind::ClusterServing if matches!(entrance, Copy | Export) => Err("a serving cluster is the usual source"),
+        NoteKind::ClusterServing if matches!(entrance, Rehearsal | Export) => {
+            Err("a serving cluster is the usual source")
+        }
         NoteKind::ClusterServing => Ok((Backup::OfServingCluster, "still serving on node1")),
         NoteKind::DiscardedData => Ok((Backup::Discarded, "discarded by a restore")),
         NoteKind::NewerData if entrance.needs_server() => Err("the server has its own data"),
