@@ -117,8 +117,8 @@ pub(super) struct PlannedLoss<'a> {
 }
 
 impl PlannedLoss<'_> {
-    /// Gives a single total, or `None` if nothing is lost. The archive counts each key of a revision, but may end before
-    /// the current data.
+    /// Gives a single total, or `None` if nothing is lost. The archive counts each key of a revision, but may end
+    /// before the current data.
     fn describe(&self) -> Option<String> {
         let prefixes = self.discards.map(|discards| discards.prefixes.as_slice()).unwrap_or_default();
         let archived: u64 = prefixes.iter().map(|one| one.changes).sum();

@@ -256,16 +256,22 @@ impl RecoveryReport {
     pub fn notes_with_kinds(&self) -> Vec<PlanNote> {
         let mut notes = note::with_kinds(&self.notes, &self.note_kinds);
 
-        // A server of version 0.7.0 or earlier only reports these two hazards in their fields.
-        if self.note_kinds.is_empty() {
-            let contents = RestoredContents {
-                has_kubernetes_keys: self.has_kubernetes_keys,
-                alarms: self.cleared_alarms.clone(),
-                ..RestoredContents::default()
-            };
-            notes.extend(BackupReview::default().notes(&contents));
-        }
+        // An undo, and a server of version 0.7.0 or earlier, only report these two hazards in their fields.
+        let contents = RestoredContents {
+            has_kubernetes_keys: self.has_kubernetes_keys,
+            alarms: self.cleared_alarms.clone(),
+            ..RestoredContents::default()
+        };
+        let of_fields = BackupReview::default().notes(&contents);
+        notes.extend(of_fields.into_iter().filter(|note| !self.note_kinds.contains(&note.kind)));
         notes
+    }
+
+    pub fn remove_note(&mut self, kind: NoteKind) {
+        if let Some(index) = self.note_kinds.iter().position(|other| *other == kind) {
+            self.note_kinds.remove(index);
+            self.notes.remove(index);
+        }
     }
 
     /// Checks whether the operation replaces any data, on this server or in a shared database.

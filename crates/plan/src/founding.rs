@@ -102,7 +102,8 @@ impl<Name> FounderGrant<Name> {
 /// How the other founders will connect to a proposer once it has created the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProposerPorts<Name> {
-    /// The URLs of the proposer's control API and of its peer port. Until etcd starts, the control API is served on both.
+    /// The URLs of the proposer's control API and of its peer port. Until etcd starts, the control API is served on
+    /// both.
     pub urls: Vec<Name>,
     /// The random ID with which the proposer responds there.
     pub instance: String,

@@ -79,8 +79,8 @@ pub fn guards_first_start(intent: RestoreIntent, others_serve: bool) -> bool {
     intent.entrance != RestoreEntrance::Rehearsal && !is_overridden
 }
 
-/// Checks whether a recovery that replaces unserved data also gives up the writes that the previous cluster has accepted
-/// since the first recovery. A plain reset is meant to keep every write.
+/// Checks whether a recovery that replaces unserved data also gives up the writes that the previous cluster has
+/// accepted since the first recovery. A plain reset is meant to keep every write.
 #[must_use]
 pub const fn ends_previous_again(is_reset: bool, is_forced: bool) -> bool {
     !is_reset || is_forced

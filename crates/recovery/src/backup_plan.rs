@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_api::client::other_archives;
 use quorate_base::datadir::DataDir;
-use quorate_base::error::AppError;
+use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::blocking;
 use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
@@ -49,6 +49,23 @@ pub fn intent(entrance: RestoreEntrance, named: &str, accepted: RestoreOverride)
         None => BackupSelection::Snapshot,
     };
     RestoreIntent { entrance, selection, accepted }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("this URL names a folder of backups, and not a snapshot")]
+struct FolderWithoutSlash(String);
+
+diagnostic! { FolderWithoutSlash {
+    Self(folder) => SnapshotNotFound("to restore the newest state in it, add a slash: {}", escape_control(folder)),
+}}
+
+/// Fails if `named` has turned out to be a folder. Its intent was that of a snapshot, so it would replace the cluster's
+/// data without the checks for the newest state.
+pub fn check_not_folder(named: &str, resolved: &ResolvedBackup) -> Result<(), AppError> {
+    match resolved.folder() {
+        Some(folder) if FolderName::parse(named).is_none() => Err(FolderWithoutSlash(folder.to_owned()).into()),
+        _ => Ok(()),
+    }
 }
 
 /// Finds the backup `named`. Fails if it is a time that may select outdated data, and then names the servers that have

@@ -41,6 +41,7 @@ use crate::drop_history::drop_history;
 pub use crate::expected_cluster::ExpectedCluster;
 use crate::journal::fault_point;
 use crate::source::SourceSnapshot;
+pub use crate::stored_values::last_revision;
 
 /// The number of bytes that are copied at a time, and between two progress reports.
 const CHUNK_BYTES: usize = 4 << 20;
@@ -543,16 +544,6 @@ struct OriginalDatabase {
     written: Option<EtcdVersion>,
     storage: Option<EtcdVersion>,
     cluster: Option<EtcdVersion>,
-}
-
-/// Returns the revision of the newest record in a database, or 1 if there are no records.
-///
-/// # Errors
-/// If the database is corrupt, or changes while it is being read.
-pub fn last_revision(database: &File) -> Result<i64, ReadError> {
-    let last = BoltDatabase::open_newest(database)?.last_key(b"key")?;
-    let last = last.map(|key| keyspace::revision(&key)).transpose().map_err(|what| DatabaseCorruption::new(0, what))?;
-    Ok(last.map_or(1, |(revision, _)| revision.main))
 }
 
 impl OriginalDatabase {

@@ -1,5 +1,5 @@
-//! Raises the revision of a snapshot file, and drops its leases, for another tool to restore. Its members, its alarms and
-//! its storage version stay as they are.
+//! Raises the revision of a snapshot file, and drops its leases, for another tool to restore. Its members, its alarms
+//! and its storage version stay as they are.
 
 use std::fs::File;
 use std::path::Path;

@@ -251,7 +251,8 @@ async fn serving_nodes(
     serving.map(|answer| escape_control(&answer.node)).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Predicts the restored data from a summary of the backup. `etcd` is the version that will run on it, if that is known.
+/// Predicts the restored data from a summary of the backup. `etcd` is the version that will run on it, if that is
+/// known.
 ///
 /// # Errors
 /// Fails if that version cannot read the backup.

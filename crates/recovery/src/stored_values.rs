@@ -1,5 +1,11 @@
-//! Reads the values that quorate has stored under its own keys in a snapshot.
+//! Reads the values that quorate has stored under its own keys in a snapshot, and the snapshot's revision.
 
+use std::fs::File;
+
+use quorate_boltdb::database::BoltDatabase;
+use quorate_boltdb::keyspace;
+use quorate_boltdb::page::{DatabaseCorruption, ReadError};
+use quorate_config::server_url::ServerUrl;
 use quorate_etcd::cluster::etcd_entry::ClusterEntry;
 use quorate_etcd::keys::{QUORATE_KEY_PREFIX, SERVER_KEY_PREFIX};
 use quorate_pki::bootstrap::{BOOTSTRAP_KEY_PREFIX, BootstrapRecord, MAX_RECORD_BYTES};
@@ -7,8 +13,13 @@ use quorate_pki::seal::SealedCaBundle;
 use quorate_snapshot::browse::{self, BrowseError};
 use quorate_snapshot::file::SnapshotFile;
 
-use crate::build;
-use crate::survivors::PublishedServer;
+/// The part of a server's entry in etcd that is needed here.
+#[derive(Debug, serde::Deserialize)]
+pub struct PublishedServer {
+    #[serde(default)]
+    pub(crate) node: String,
+    pub(crate) control_url: ServerUrl,
+}
 
 /// quorate's own values, most recently written first.
 #[derive(Clone, Debug, Default)]
@@ -25,7 +36,7 @@ impl StoredValues {
     pub fn read(snapshot: &SnapshotFile) -> Result<Self, BrowseError> {
         let prefixes = [QUORATE_KEY_PREFIX, BOOTSTRAP_KEY_PREFIX, SERVER_KEY_PREFIX];
         let [all, bootstrap, servers] = browse::values_below_each(snapshot, prefixes, MAX_RECORD_BYTES)?;
-        Ok(Self { all, bootstrap, servers, revision: build::last_revision(&snapshot.database).unwrap_or(0) })
+        Ok(Self { all, bootstrap, servers, revision: last_revision(&snapshot.database).unwrap_or(0) })
     }
 
     /// Returns the ID of the snapshot's cluster. Just after a restore, it is still the ID from the restored backup.
@@ -50,4 +61,14 @@ impl StoredValues {
     pub(crate) fn seals(&self) -> Vec<SealedCaBundle> {
         self.bootstrap.iter().filter_map(|value| BootstrapRecord::seal_in(value)).collect()
     }
+}
+
+/// Returns the revision of the newest record in a database, or 1 if there are no records.
+///
+/// # Errors
+/// If the database is corrupt, or changes while it is being read.
+pub fn last_revision(database: &File) -> Result<i64, ReadError> {
+    let last = BoltDatabase::open_newest(database)?.last_key(b"key")?;
+    let last = last.map(|key| keyspace::revision(&key)).transpose().map_err(|what| DatabaseCorruption::new(0, what))?;
+    Ok(last.map_or(1, |(revision, _)| revision.main))
 }

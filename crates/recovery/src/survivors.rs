@@ -27,6 +27,7 @@ use crate::operation::RecoveryOperation;
 use crate::revision::database_revision;
 use crate::shared_database::DatabaseInspector;
 use crate::source::SourceSnapshot;
+pub use crate::stored_values::PublishedServer;
 use crate::survey::{self, ClusterSurvey};
 
 #[derive(Debug, thiserror::Error)]
@@ -50,14 +51,6 @@ pub struct RestoredData<'a> {
     pub cas: Option<&'a CaBundle>,
     /// The cluster's servers at the time.
     pub servers: &'a [PublishedServer],
-}
-
-/// The part of a server's entry in etcd that is needed here.
-#[derive(Debug, serde::Deserialize)]
-pub struct PublishedServer {
-    #[serde(default)]
-    node: String,
-    pub(crate) control_url: ServerUrl,
 }
 
 /// What the other servers have answered.

@@ -1,6 +1,7 @@
 //! Warns if the server that has created a cluster would create another one after losing its disk.
 //!
-//! `cluster-init` names no server to join, so only the backups in a bucket can show a new machine that a cluster exists.
+//! `cluster-init` names no server to join, so only the backups in a bucket can show a new machine that a cluster
+//! exists.
 
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{AdvisedAction, ErrorCode, ServiceVerb};

@@ -6,7 +6,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_base::clock;
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{self, PendingDir};
 use quorate_base::error::{AppError, ErrorCode, ErrorReport};
@@ -14,18 +13,19 @@ use quorate_base::job::{JobControl, blocking};
 use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
-use quorate_plan::restore::hazards::BackupStanding;
 use quorate_plan::snapshot_name::ENCRYPTED_EXTENSION;
 
 use crate::archive::error::ArchiveError;
 use crate::archive::reader::{ArchiveFreshness, ArchiveReader};
 use crate::archive::restore::{ReplayHistory, ReplayOptions, ReplayedSnapshot};
+use crate::catalog::describe::NamedAs;
 use crate::catalog::{Catalog, records};
 use crate::doubt;
-use crate::list::{self, ListedSnapshot, SnapshotStatus};
-use crate::manifest::Manifest;
+use crate::list;
+pub use crate::list::listed_from;
+use crate::manifest::{METADATA_DIR, Manifest};
 pub use crate::progress::FetchStep;
-use crate::provenance::{NamedAs, Provenance};
+use crate::provenance::Provenance;
 use crate::store::folder::{self, FolderName};
 use crate::store::locate::{SearchMatch, SnapshotLocator};
 use crate::store::notice::SearchLog;
@@ -37,6 +37,9 @@ use crate::verify::{SnapshotUsage, VerifiedFile};
 
 /// How long the restore of a named file waits for the bucket, which it only needs to describe the file's history.
 const PROVENANCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a listing may take before the bucket is probed, and how long that probe may take.
+const PROBE_DELAY: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 enum ResolvedData {
     Snapshot { located: LocatedSnapshot, manifest: Option<Box<Manifest>>, catalog: Option<Box<Catalog>> },
@@ -123,18 +126,6 @@ impl FetchedBackup {
     }
 }
 
-/// Returns the entry that a listing would have for the snapshot with this manifest.
-#[must_use]
-pub fn listed_from(manifest: &Manifest) -> ListedSnapshot {
-    ListedSnapshot {
-        name: manifest.name.clone(),
-        size: manifest.size,
-        created: clock::parse_rfc3339(&manifest.created).map_or(0, clock::unix_seconds),
-        status: SnapshotStatus::Unverified,
-        manifest: Some(manifest.clone()),
-    }
-}
-
 /// Returns the manifest of an object, which is flagged if the bucket has a mark that makes the snapshot doubtful.
 async fn flagged_manifest(object: &RemoteSnapshot, data: &DataDir) -> Option<Manifest> {
     let mut listed = listed_from(object.manifest()?);
@@ -171,12 +162,26 @@ impl SnapshotLocator {
 
         let standing = &mut provenance.standing;
         standing.doubt = standing.doubt.take().or_else(|| resolved.manifest().and_then(doubt::warning));
-        if let Some(beside) = Box::pin(resolved.standing_beside_file(self)).await {
-            standing.newer = standing.newer.take().or(beside.newer);
-            standing.discarded = standing.discarded.take().or(beside.discarded);
+        if let Some(beside) = Box::pin(resolved.provenance_beside_file(self)).await {
+            standing.newer = standing.newer.take().or(beside.standing.newer);
+            standing.discarded = standing.discarded.take().or(beside.standing.discarded);
+
+            let lists = provenance.newest_members.take().into_iter().chain(beside.newest_members);
+            provenance.newest_members = lists.max_by_key(|list| list.time);
         }
         provenance.manifest = resolved.manifest().cloned().map(Box::new);
         Ok((resolved, provenance))
+    }
+
+    /// Completes if the bucket does not respond to a single request, and never otherwise. That tells an unreachable
+    /// bucket from a long listing.
+    async fn bucket_is_silent(&self) {
+        tokio::time::sleep(PROBE_DELAY).await;
+
+        let probe = async { crate::store::s3::head(&self.connect(None).await.ok()?, METADATA_DIR).await.ok() };
+        if !self.s3.is_on || tokio::time::timeout(PROBE_TIMEOUT, probe).await.is_ok() {
+            std::future::pending::<()>().await;
+        }
     }
 
     async fn resolve_anywhere(
@@ -287,6 +292,12 @@ impl ResolvedBackup {
         if let ResolvedData::Snapshot { manifest, .. } = &self.data { manifest.as_deref() } else { None }
     }
 
+    /// Returns the folder with its trailing slash, if the name was that of a whole folder or of a moment in it.
+    #[must_use]
+    pub fn folder(&self) -> Option<&str> {
+        Some(self.folder.as_str()).filter(|folder| !folder.is_empty())
+    }
+
     /// Returns the file name of the snapshot, or `@REVISION:TIMELINE`.
     #[must_use]
     pub fn name(&self) -> String {
@@ -339,7 +350,7 @@ impl ResolvedBackup {
     }
 
     /// Compares a named file with the other backups in its directory, if that is a copy of a folder of backups.
-    async fn standing_beside_file(&self, locator: &SnapshotLocator) -> Option<BackupStanding> {
+    async fn provenance_beside_file(&self, locator: &SnapshotLocator) -> Option<Provenance> {
         let Some(LocatedSnapshot::Local(path)) = self.snapshot() else { return None };
         let dir = path.parent().filter(|dir| !locator.dirs.iter().any(|own| own == dir))?;
         if !self.folder.is_empty() || self.manifest().is_none() || !folder::has_backups(dir) {
@@ -348,7 +359,7 @@ impl ResolvedBackup {
 
         let name = FolderName::whole(dir.to_str()?);
         let catalog = locator.within(&name).ok()?.catalog().await.ok()?;
-        Some(Provenance::of_snapshot_in(&catalog, self.manifest(), false, &name.folder).standing)
+        Some(Provenance::of_snapshot_in(&catalog, self.manifest(), false, &name.folder))
     }
 
     async fn provenance_in_stores(&self, locator: &SnapshotLocator) -> Provenance {
@@ -382,9 +393,13 @@ impl ResolvedBackup {
                 LocatedSnapshot::Local(_) => locator.catalog().await,
             }
         };
-        let catalog = match tokio::time::timeout(PROVENANCE_TIMEOUT, Box::pin(listing)).await {
-            Ok(Ok(catalog)) => Ok(catalog),
-            Ok(Err(_)) | Err(_) => locator.local_catalog().await,
+        let listed = tokio::select! {
+            listed = tokio::time::timeout(PROVENANCE_TIMEOUT, Box::pin(listing)) => listed.ok().and_then(Result::ok),
+            () = Box::pin(locator.bucket_is_silent()), if matches!(located, LocatedSnapshot::Local(_)) => None,
+        };
+        let catalog = match listed {
+            Some(catalog) => Ok(catalog),
+            None => locator.local_catalog().await,
         };
         catalog.map(|catalog| Provenance::of_snapshot(&catalog, manifest, &self.named)).unwrap_or_default()
     }

@@ -219,6 +219,18 @@ fn is_partial(path: &Path) -> bool {
     }
 }
 
+/// Returns the entry that a listing would have for the snapshot with this manifest.
+#[must_use]
+pub fn listed_from(manifest: &Manifest) -> ListedSnapshot {
+    ListedSnapshot {
+        name: manifest.name.clone(),
+        size: manifest.size,
+        created: clock::parse_rfc3339(&manifest.created).map_or(0, clock::unix_seconds),
+        status: SnapshotStatus::Unverified,
+        manifest: Some(manifest.clone()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,9 +14,10 @@ use quorate_plan::restore::note::{NoteKind, PlanNote};
 use quorate_plan::snapshot_name::{self, NamePrefix};
 use quorate_plan::snapshot_select;
 
+use crate::catalog::describe::NamedAs;
 use crate::catalog::{Catalog, LaterSeals};
 use crate::doubt;
-use crate::fetch::listed_from;
+use crate::list::listed_from;
 use crate::manifest::Manifest;
 
 /// Where the data of a restore comes from.
@@ -59,17 +60,6 @@ pub struct RecordedMembers {
     pub voters: Vec<ExternalMember>,
     /// When the snapshot was taken, in Unix seconds.
     pub time: u64,
-}
-
-/// How the operator has named the data that a [`Provenance`] describes.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct NamedAs<'a> {
-    /// The folder with its trailing slash, which must precede any suggested name. It is empty for the usual stores.
-    pub folder: &'a str,
-    /// True for `latest`.
-    pub is_latest: bool,
-    pub is_moment: bool,
-    pub is_safety_copy: bool,
 }
 
 /// The data that a restore brings in, as its plan describes it.
@@ -190,12 +180,16 @@ impl Catalog {
             && (is_latest || named.is_safety_copy || self.knows_what_was_restored(&history));
         let discarded = if is_discarded { self.shortfall(&history, point, "the data in this snapshot") } else { None };
 
+        // A folder without this server's backups has a chosen history too, which may be any cluster's.
+        let own = self.viewer.timeline.as_ref();
+        let has_own = own.is_some_and(|own| history.contains(own) || history.abandoned.contains(own));
+
         BackupStanding {
             newer: self.newer_point_note(&history, point, named),
             is_latest,
             discarded: discarded.map(|report| report.message),
             doubt: None,
-            is_in_own_history: self.choice.chosen() == Some(&history),
+            is_in_own_history: has_own && self.choice.chosen() == Some(&history),
         }
     }
 

@@ -43,7 +43,7 @@ diagnostic!(InitialClusterError => InvalidMembership("list the members as NAME=P
 /// The members to build for.
 pub(super) struct MemberList {
     pub members: Vec<MemberUrls>,
-    /// Says how old the list is, if it is from a backup.
+    /// Says how old the list is if it is from a backup, and names any other list that may be meant.
     pub note: Option<String>,
 }
 
@@ -76,34 +76,51 @@ pub(super) fn find(
     backup: &DataDirBuilder,
 ) -> Result<MemberList, AppError> {
     let as_urls = |voters: Vec<ExternalMember>| voters.into_iter().map(|one| (one.name, one.peer_urls)).collect();
+    let kinship = backup.review.kinship;
+    let known = known_voters(context, given, kinship).unwrap_or_default();
 
-    if let Some(voters) = known_voters(context, given, backup.review.kinship).filter(|voters| !voters.is_empty()) {
-        return Ok(MemberList { members: as_urls(voters), note: None });
+    // A backup that shares no address with this etcd may be meant for other machines.
+    if !known.is_empty() && kinship != Kinship::Other {
+        let recorded = voters_in_backup(backup).unwrap_or_default();
+        let is_known = |url| known.iter().any(|member| member.peer_urls.contains(url));
+        let is_disjoint = !recorded.is_empty() && !recorded.iter().flat_map(|member| &member.peer_urls).any(is_known);
+        let note = is_disjoint.then(|| {
+            let flag = initial_cluster_flag(&recorded);
+            format!(
+                "the directories are for this etcd's members. The backup has other members, for which you need {flag}"
+            )
+        });
+        return Ok(MemberList { members: as_urls(known), note });
     }
 
-    let (voters, time) = match backup.source.provenance.newest_members.clone() {
-        Some(RecordedMembers { voters, time }) => (voters, Some(time)),
-        None => {
-            (backup.source.record_if_corrupt(voters_in_backup(backup))?, plan_text::taken_at(&backup.source.origin))
-        }
+    let newest = backup.source.provenance.newest_members.clone();
+    let (voters, time, list) = if let Some(RecordedMembers { voters, time }) = newest {
+        (voters, Some(time), "the newest list in the backups")
+    } else {
+        let voters = backup.source.record_if_corrupt(voters_in_backup(backup))?;
+        (voters, plan_text::taken_at(&backup.source.origin), "the list in this backup")
     };
     let age = time.map_or_else(
         || "whose age is unknown".to_owned(),
         |time| format!("from {} ({})", zoned_second(time * 1000), plan_text::age(time)),
     );
-    let note = format!(
-        "the members are those of the newest list in the backups, {age}. If they have changed since, list them with \
-         --initial-cluster"
-    );
+    let advice = if known.is_empty() {
+        "If they have changed since, list them with --initial-cluster".to_owned()
+    } else {
+        format!("To build for the etcd that this server backs up instead, add {}", initial_cluster_flag(&known))
+    };
+    let note = format!("the members are those of {list}, {age}. {advice}");
     Ok(MemberList { members: as_urls(voters), note: Some(note) })
 }
 
-/// Returns the voters of the cluster that this machine backs up or runs, unless the backup is from another cluster.
+fn initial_cluster_flag(members: &[ExternalMember]) -> String {
+    let entries = members.iter().flat_map(|one| one.peer_urls.iter().map(|url| format!("{}={url}", one.name)));
+    format!("--initial-cluster={}", quorate_base::shell::quote(&escape_control(&entries.collect::<Vec<_>>().join(","))))
+}
+
+/// Returns the voters of the cluster that this machine backs up, or that it runs and that has made the backup.
 fn known_voters(context: &SnapshotContext, given: &RawOptions, kinship: Kinship) -> Option<Vec<ExternalMember>> {
     let data = &context.stores.data;
-    if kinship == Kinship::Other {
-        return None;
-    }
 
     // `ETCDCTL_ENDPOINTS` may name any etcd, and this command has never read it.
     let config = &context.config;

@@ -38,8 +38,8 @@ Examples:
   quorate etcd-snapshot restore ./snapshot.db --data-dir-out ./m1 --name m1 \\
       --initial-cluster m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380")]
 pub(super) struct RestoreDataDirArgs {
-    /// Snapshot name, `latest`, base name, path (anything with a /), `s3://BUCKET/KEY`, a moment such as `@-15m`, or a folder
-    /// such as `s3://BUCKET/FOLDER/`
+    /// Snapshot name, `latest`, base name, path (anything with a /), `s3://BUCKET/KEY`, a moment such as `@-15m`, or a
+    /// folder such as `s3://BUCKET/FOLDER/`
     #[arg(value_name = "SNAPSHOT", required_unless_present = "moment", conflicts_with = "moment")]
     snapshot: Option<String>,
     #[command(flatten)]

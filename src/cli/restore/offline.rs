@@ -10,6 +10,7 @@ use quorate_plan::command::service;
 use quorate_plan::membership::quorum;
 use quorate_plan::restore::intent::{BackupSelection, RestoreIntent};
 use quorate_plan::restore::method::{LocalData, RestoreMethod};
+use quorate_plan::restore::note::NoteKind;
 use quorate_recovery::authentication;
 use quorate_recovery::offline::decision::RequestedData;
 
@@ -91,6 +92,9 @@ pub(super) fn run(mut context: RestoreContext<'_>, method: RestoreMethod) -> Res
     plan.keys = report.keys;
     plan.revision = report.revision.map(|(_, after)| after);
     plan.needs_start = !context.host.is_server();
+
+    // Only the real run can read the authentication of a running SQL datastore.
+    plan.text.disables_auth |= !plan.needs_start && report.note_kinds.contains(&NoteKind::AuthenticationDisabled);
 
     let config = configuration.as_ref().map_or(&context.config, |configuration| &configuration.config);
     let mut advice = closing_paragraphs(&context, &plan, &report);

@@ -469,6 +469,10 @@ async fn answer(
     if response.status().is_server_error() && seen.method == "PUT" && seen.path.len() > MAX_PATH_WITH_METADATA {
         response = Response::new(s3s::Body::empty());
     }
+    // A folder is a directory in the store, but no object in S3.
+    if seen.method == "HEAD" && response.status().is_server_error() {
+        response = Response::builder().status(StatusCode::NOT_FOUND).body(s3s::Body::empty()).unwrap();
+    }
     // Return the error that S3 uses for a multipart upload that no longer exists.
     if response.status() == StatusCode::FORBIDDEN && seen.is("POST", "uploadId=") {
         let text = "<?xml version=\"1.0\" encoding=\"UTF-8\"?><Error><Code>NoSuchUpload</Code></Error>".to_owned();

@@ -80,9 +80,9 @@ impl Outcome {
     }
 
     fn has_revision(&self, revision: i64) -> bool {
-        let in_json = self.json.iter().flat_map(|json| [&json["source"], &json["origin"]]);
+        let mut in_json = self.json.iter().flat_map(|json| [&json["source"], &json["origin"]]);
         let in_text = [" ", ","].iter().any(|end| self.text.contains(&format!("revision {revision}{end}")));
-        in_json.filter_map(|origin| origin["revision"].as_i64()).next().map_or(in_text, |found| found == revision)
+        in_json.find_map(|origin| origin["revision"].as_i64()).map_or(in_text, |found| found == revision)
     }
 }
 
@@ -245,7 +245,7 @@ fn copy_as_doubtful(node: &Node, name: &str, dir: &Path) -> PathBuf {
     fs::create_dir_all(dir.join(".metadata")).unwrap();
     fs::copy(snapshot_dir(node).join(name), dir.join(name)).unwrap();
 
-    let manifest = format!(".metadata/{name}");
+    let manifest = format!(".metadata/{name}.json");
     let mut json: Value = serde_json::from_slice(&fs::read(snapshot_dir(node).join(&manifest)).unwrap()).unwrap();
     json["verification"]["status"] = "doubtful".into();
     fs::write(dir.join(manifest), json.to_string()).unwrap();
@@ -303,7 +303,11 @@ fn every_entrance_reports_every_hazard() {
         check_cells(*entrance, Backup::OfServingCluster, &bare_file, &staging);
     }
 
+    // Staging has no backups in production's folder, which must not make that folder its own.
     production.stop();
+    let of_folder = Stopped.run(&staging, "", copy.to_str().unwrap(), &[]);
+    assert!(of_folder.has_note(NoteKind::OtherCluster, "from another cluster"), "{of_folder:#?}");
+
     for entrance in later {
         check_cells(entrance, Backup::OverAuthentication, &bare_file, &staging);
         check_own_backups(entrance, production);
@@ -325,6 +329,12 @@ fn every_entrance_accepts_every_name() {
     let copy = copy_folder(&store.path("prod"), &dir.path().join("copy"));
     let mut folders = 0..;
 
+    let no_slash = format!("s3://{BUCKET}/prod");
+    let hint = format!("add a slash: {no_slash}/");
+    server.quorate(&["etcd", "snapshot-restore", "--name", &no_slash, "--dry-run"]).exits(1, &[&hint]);
+    let new = Node::new(&Etcd::usual()).config(&format!("token: {TOKEN}\n{}", store.config()));
+    new.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={no_slash}")]).exits(1, &[&hint]);
+
     for entrance in entrances() {
         if !entrance.needs_running_server() && server.is_started() {
             server.stop();
@@ -340,6 +350,11 @@ fn every_entrance_accepts_every_name() {
             (copy.clone(), newest),
             (format!("{copy}/@{middle}"), middle),
         ] {
+            // These entrances choose their checks from the name, so they ask for the slash.
+            if way.ends_with("FOLDER") && matches!(entrance, Rke1 | ServerFlag | RestoreIfNew) {
+                continue;
+            }
+
             // A server that starts writes to the bucket, and a second `restore-if-new` would then be refused.
             let mut folder = "prod".to_owned();
             if entrance == RestoreIfNew {

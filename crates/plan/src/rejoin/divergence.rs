@@ -28,7 +28,8 @@ pub struct DivergedCluster {
     /// `--undo-reset` on this server would then return to that earlier incarnation.
     pub is_earlier: bool,
     /// True if every later incarnation has one member, and directly replaced this server's incarnation. `--undo-reset`
-    /// on the other side would then return that side to this server's incarnation. This is also true if `later` is empty.
+    /// on the other side would then return that side to this server's incarnation. This is also true if `later` is
+    /// empty.
     pub is_next: bool,
     /// The number of different clusters that `nodes` serve.
     pub clusters: usize,

@@ -32,7 +32,8 @@ pub struct SurveyRequest {
     /// True if the responder should also report the last entry of its Raft log.
     #[serde(default)]
     pub with_last_entry: bool,
-    /// The requesting server's control URL, if it is serving clients. A responder in another cluster surveys it in turn.
+    /// The requesting server's control URL, if it is serving clients. A responder in another cluster surveys it in
+    /// turn.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub control_url: Option<String>,
 }
@@ -91,7 +92,8 @@ pub struct SurveyAnswer {
     /// The time on the responder's clock, in Unix seconds. Older versions of quorate do not send it.
     #[serde(default)]
     pub clock: Option<u64>,
-    /// The number of members in the responder's record. Versions up to 0.7.0 send neither this nor the next three fields.
+    /// The number of members in the responder's record. Versions up to 0.7.0 send neither this nor the next three
+    /// fields.
     #[serde(default)]
     pub members: Option<usize>,
     /// True if the responder will not start etcd without surveying the other servers again.

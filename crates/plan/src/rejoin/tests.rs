@@ -1,10 +1,11 @@
 //! Tests the rejoin decision with tables of survey responses, and with random responses.
 
 use proptest::prelude::*;
+use quorate_base::raft::LogPosition;
 
 use super::survey::{ANSWER_TIMEOUT, SHORT_ANSWER_TIMEOUT};
 use super::*;
-use crate::cluster_record::RemovedBy;
+use crate::cluster_record::{MemberRemoval, RemovedBy};
 use crate::command::CliInvocation;
 use crate::incarnation::{AnnouncedReset, LastQuorum};
 use crate::recovered::RecoveredData;

@@ -12,8 +12,8 @@ use std::cmp::Reverse;
 
 use crate::membership::quorum;
 use crate::recovered::{PreviousCluster, RecoveredData};
+use crate::rejoin::decision::{RejoinDecision, ReplaceReason, WaitReason};
 use crate::rejoin::survey::{LocalMemberState, SurveyAnswer};
-use crate::rejoin::{RejoinDecision, ReplaceReason, WaitReason};
 
 /// Returns the decision for a server whose data is `recovered`, or `None` if the rules for any other start apply.
 pub(super) fn decide(

@@ -155,8 +155,13 @@ impl BackupReview {
     }
 
     fn other_cluster(&self) -> Option<String> {
-        (self.kinship == Kinship::Other)
-            .then(|| "this backup is from another cluster. Restoring it replaces all of this cluster's data".to_owned())
+        let note = match self.target {
+            RestoreTarget::Cluster => {
+                "this backup is from another cluster. Restoring it replaces all of this cluster's data"
+            }
+            _ => "this backup is from another cluster than the etcd that this server backs up",
+        };
+        (self.kinship == Kinship::Other).then(|| note.to_owned())
     }
 
     fn cluster_serving(&self) -> Option<String> {

@@ -76,6 +76,7 @@ impl RestoredBackup {
             let named = &newest::choose(config, options, named).await?;
             let (resolved, mut provenance) =
                 backup_plan::resolve(&locator, named, options.intent, async { ArchiveFreshness::Unknown }).await?;
+            backup_plan::check_not_folder(named, &resolved)?;
             provenance.discarded =
                 provenance.discarded.take().or(discarded_without_record(&config.data(), &provenance));
             backup_plan::check_not_discarded(options.intent, &provenance, &resolved.name())?;

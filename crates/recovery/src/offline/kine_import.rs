@@ -238,6 +238,7 @@ impl KineImport {
         // The converted database has a revision bump directly after the source's last row.
         report.revision = report.revision.map(|(converted, after)| (converted - 1, after));
         // Unlike a restore, an import does not take Kubernetes back in time, so its controllers need no special care.
+        report.remove_note(quorate_plan::restore::note::NoteKind::Kubernetes);
         let kind = Some(OperationKind::Migration);
         let from = Some(self.place.clone().into());
         RecoveryReport { kind, from, has_kubernetes_keys: false, ..report }

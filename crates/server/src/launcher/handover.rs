@@ -23,6 +23,7 @@ use quorate_recovery::offline;
 use quorate_recovery::options::{RecoveryProcess, StagedBackup};
 use quorate_recovery::report::ProgressReporter;
 use quorate_services::recovery::{PendingRecovery, RecoveryService};
+use quorate_snapshot::store::folder::FolderName;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -189,7 +190,8 @@ pub(super) async fn restore_new_cluster(
     tracing::warn!(event = "restore-if-new", backup, "restoring a backup instead of creating an empty cluster");
     systemd::waiting_for(&format!("restoring {backup}, because restore-if-new is set"), None);
 
-    let wants_newest = !matches!(config.restore_if_new, Some(InitialBackup::Named(_)));
+    let is_own_folder = FolderName::parse(&backup).is_some_and(|name| name.is_newest_state_of(&config.snapshot.s3));
+    let wants_newest = is_own_folder || !matches!(config.restore_if_new, Some(InitialBackup::Named(_)));
     let check = async {
         if wants_newest {
             known_backups::check_nothing_is_hidden(config, &config.data()).await

@@ -167,6 +167,7 @@ pub(super) async fn find(
             }
             resolved => {
                 let (resolved, provenance) = resolved?;
+                backup_plan::check_not_folder(&request.snapshot, &resolved)?;
                 let notes = resolved.notes.clone();
                 (Ok(SnapshotMatch::of_resolved(resolved).await?), notes, provenance)
             }

@@ -30,7 +30,8 @@ use crate::token::{ReplacedSeals, TokenService};
 const ROTATION_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
 /// How long the snapshot waits for the archive after a restart of etcd, so that it can serve as a base.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the voters of an external etcd are compared. Members that are replaced in quick succession share a snapshot.
+/// How often the voters of an external etcd are compared. Members that are replaced in quick succession share a
+/// snapshot.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,8 +96,8 @@ pub async fn after_upgrade(service: Arc<SnapshotService>, decided: impl Future<O
     }
 }
 
-/// Takes a snapshot whenever the voters of an external etcd have changed, because a restore on a new machine builds data
-/// directories for the newest list of members in the backups. Runs until the server stops.
+/// Takes a snapshot whenever the voters of an external etcd have changed, because a restore on a new machine builds
+/// data directories for the newest list of members in the backups. Runs until the server stops.
 pub async fn after_member_change(service: Arc<SnapshotService>, external: Arc<ExternalService>) {
     let interval = faults::tunable("QUORATE_TEST_MEMBER_CHANGE_MS", MEMBER_CHECK_INTERVAL);
     let mut backed_up = external.record().voters;

@@ -22,8 +22,18 @@ use crate::catalog::Catalog;
 use crate::catalog::doubtful::OnlyDoubtful;
 use crate::list::{ListedSnapshot, SnapshotStatus};
 use crate::manifest::METADATA_DIR;
-use crate::provenance::NamedAs;
 use crate::store::SnapshotStore as _;
+
+/// How the operator has named the data of a restore.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct NamedAs<'a> {
+    /// The folder with its trailing slash, which must precede any suggested name. It is empty for the usual stores.
+    pub folder: &'a str,
+    /// True for `latest`.
+    pub is_latest: bool,
+    pub is_moment: bool,
+    pub is_safety_copy: bool,
+}
 
 /// The number of servers and of other histories that a message names.
 pub(super) const MAX_NAMED: usize = 5;

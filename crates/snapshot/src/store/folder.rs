@@ -88,6 +88,14 @@ impl FolderName {
         self.moment.as_ref().is_none_or(|moment| local_moment::parse(moment).is_ok_and(|moment| moment == newest))
     }
 
+    /// Checks whether the name means the newest state in the folder that `s3` configures.
+    #[must_use]
+    pub fn is_newest_state_of(&self, s3: &s3::S3Config) -> bool {
+        let place = |s3: &s3::S3Config| s3.target().ok().map(|target| (target.bucket, target.folder));
+        let named = s3.with(&self.s3_options()).ok().and_then(|named| place(&named));
+        s3.is_on && self.is_in_bucket() && self.is_newest_state() && named.is_some() && named == place(s3)
+    }
+
     /// Returns the S3 options that select the folder. There are none for a directory.
     #[must_use]
     pub fn s3_options(&self) -> BTreeMap<String, String> {
