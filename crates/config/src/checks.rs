@@ -378,7 +378,7 @@ fn intended_keyword(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Checks that `cluster-reset` and `cluster-reset-restore-path` are consistent, and that an S3 URL includes a key.
+/// Checks that `cluster-reset` and `cluster-reset-restore-path` are consistent, and that an S3 URL is complete.
 pub(super) fn check_reset_options(builder: &mut OptionParser<'_>) {
     if let Some(origin) = builder.resolved.blank_restore_path.clone()
         && builder.switch(&options::CLUSTER_RESET)
@@ -394,11 +394,8 @@ pub(super) fn check_reset_options(builder: &mut OptionParser<'_>) {
     let Some((path, origin)) = path else { return };
     if !builder.switch(&options::CLUSTER_RESET) {
         builder.problem(origin, "`cluster-reset-restore-path` requires `cluster-reset`");
-    } else if path
-        .strip_prefix("s3://")
-        .is_some_and(|rest| rest.split_once('/').is_none_or(|(_, key)| key.is_empty() || key.ends_with('/')))
-    {
-        builder.problem(origin, "`cluster-reset-restore-path` must be s3://BUCKET/KEY");
+    } else if path.strip_prefix("s3://").is_some_and(|rest| !rest.contains('/') || rest.starts_with('/')) {
+        builder.problem(origin, "`cluster-reset-restore-path` must be s3://BUCKET/KEY or s3://BUCKET/FOLDER/");
     }
 }
 

@@ -143,12 +143,16 @@ pub async fn review(backup: &ReviewedBackup<'_>, values: impl Future<Output = Op
         serving.push(backup.locator.owner.node.clone());
     }
 
+    let is_plain = evidence.backup_id.is_none() && values.all.is_empty();
+    let plain_members = values.members.iter().filter(|_| is_plain).map(|name| escape_control(name)).collect();
+
     let has_open_urls = target == RestoreTarget::Cluster && authentication::has_open_urls(config);
     BackupReview {
         target,
         has_own_data: own.has_data,
         standing,
         kinship,
+        plain_members,
         serving,
         had_auth: backup.had_auth,
         has_open_urls,

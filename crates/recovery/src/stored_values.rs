@@ -27,6 +27,8 @@ pub struct StoredValues {
     pub(crate) all: Vec<Vec<u8>>,
     pub(crate) bootstrap: Vec<Vec<u8>>,
     pub(crate) servers: Vec<Vec<u8>>,
+    /// The names of the etcd members.
+    pub(crate) members: Vec<String>,
     /// The snapshot's revision, or 0 if it is unknown.
     pub(crate) revision: i64,
 }
@@ -36,7 +38,10 @@ impl StoredValues {
     pub fn read(snapshot: &SnapshotFile) -> Result<Self, BrowseError> {
         let prefixes = [QUORATE_KEY_PREFIX, BOOTSTRAP_KEY_PREFIX, SERVER_KEY_PREFIX];
         let [all, bootstrap, servers] = browse::values_below_each(snapshot, prefixes, MAX_RECORD_BYTES)?;
-        Ok(Self { all, bootstrap, servers, revision: last_revision(&snapshot.database).unwrap_or(0) })
+        let members = browse::members(&snapshot.database).unwrap_or_default();
+        let members = members.into_iter().map(|member| member.name).filter(|name| !name.is_empty()).collect();
+
+        Ok(Self { all, bootstrap, servers, members, revision: last_revision(&snapshot.database).unwrap_or(0) })
     }
 
     /// Returns the ID of the snapshot's cluster. Just after a restore, it is still the ID from the restored backup.

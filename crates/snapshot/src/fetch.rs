@@ -163,7 +163,10 @@ impl SnapshotLocator {
         let standing = &mut provenance.standing;
         standing.doubt = standing.doubt.take().or_else(|| resolved.manifest().and_then(doubt::warning));
         if let Some(beside) = Box::pin(resolved.provenance_beside_file(self)).await {
-            standing.newer = standing.newer.take().or(beside.standing.newer);
+            if standing.newer.is_none() {
+                standing.newer = beside.standing.newer;
+                standing.newer_command = beside.standing.newer_command;
+            }
             standing.discarded = standing.discarded.take().or(beside.standing.discarded);
 
             let lists = provenance.newest_members.take().into_iter().chain(beside.newest_members);

@@ -174,11 +174,10 @@ impl Catalog {
             return BackupStanding { is_latest, ..BackupStanding::default() };
         };
 
-        // The search for a moment has its own note about a discarded timeline.
-        let is_discarded = !named.is_moment
-            && self.graph.shortfall(&self.facts, &history, point) == Some(BackupShortfall::Discarded)
+        let is_discarded = self.graph.shortfall(&self.facts, &history, point) == Some(BackupShortfall::Discarded)
             && (is_latest || named.is_safety_copy || self.knows_what_was_restored(&history));
-        let discarded = if is_discarded { self.shortfall(&history, point, "the data in this snapshot") } else { None };
+        let what = if named.is_moment { "the data at this moment" } else { "the data in this snapshot" };
+        let discarded = if is_discarded { self.shortfall(&history, point, what) } else { None };
 
         // A folder without this server's backups has a chosen history too, which may be any cluster's.
         let own = self.viewer.timeline.as_ref();
@@ -186,6 +185,7 @@ impl Catalog {
 
         BackupStanding {
             newer: self.newer_point_note(&history, point, named),
+            newer_command: self.restore_newest_command(&history, named.folder),
             is_latest,
             discarded: discarded.map(|report| report.message),
             doubt: None,

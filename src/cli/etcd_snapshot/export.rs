@@ -136,7 +136,7 @@ fn print_file_warnings(inspection: &DatabaseSummary, was_encrypted: bool) {
 fn restore_steps(context: &SnapshotContext, path: &str, is_bumped: bool) -> String {
     if is_bumped {
         return format!(
-            "The file is not encrypted. To restore it with k3s, or with RKE2 in its place:\n  \
+            "To restore the file with k3s, or with RKE2 in its place:\n  \
              1. Stop the service on ALL servers.\n  \
              2. Run this on one server, and then start its service:\n       \
              k3s server --cluster-reset --etcd-s3=false --cluster-reset-restore-path={path}\n       \
@@ -159,7 +159,7 @@ fn restore_steps(context: &SnapshotContext, path: &str, is_bumped: bool) -> Stri
         None => format!("quorate restore {path}"),
     };
     format!(
-        "The file is not encrypted. Restore it with the tool that manages your etcd:\n  \
+        "Restore the file with the tool that manages your etcd:\n  \
          {own}\n  \
          etcdutl snapshot restore {path} --data-dir DIR\n\
          For k3s, RKE2 or Talos, export it again with --bump-revision, which also prints their steps.\n"

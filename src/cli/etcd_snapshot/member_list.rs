@@ -69,6 +69,24 @@ pub(in crate::cli) fn parse_initial_cluster(text: &str) -> Result<Vec<MemberUrls
     Ok(members)
 }
 
+/// Returns the `members` that the operator has listed, and names the known voters that the list leaves out.
+pub(super) fn named(
+    context: &SnapshotContext,
+    given: &RawOptions,
+    backup: &DataDirBuilder,
+    members: Vec<MemberUrls>,
+) -> MemberList {
+    let known = known_voters(context, given, backup.review.kinship).unwrap_or_default();
+    let left_out = known.iter().filter(|voter| members.iter().all(|(name, _)| *name != voter.name));
+    let left_out: Vec<String> = left_out.map(|voter| escape_control(&voter.name)).collect();
+
+    let note = (!left_out.is_empty()).then(|| {
+        let names = plan_text::sentence_list(&left_out);
+        format!("--initial-cluster leaves out {names}. If you replace that cluster, keep each of them stopped")
+    });
+    MemberList { members, note }
+}
+
 /// Returns the members that etcd has now or that this server last saw, and otherwise the newest list in the backups.
 pub(super) fn find(
     context: &SnapshotContext,

@@ -115,7 +115,7 @@ impl MembersBuild {
     ) -> Result<Self, AppError> {
         let builder = DataDirBuilder::open(context, args.snapshot, args.out, args.skip_hash)?;
         let MemberList { members, note: member_note } = match args.members {
-            Some(members) => MemberList { members, note: None },
+            Some(members) => member_list::named(context, given, &builder, members),
             None => member_list::find(context, given, &builder)?,
         };
         let names = directory_names(&members)?;

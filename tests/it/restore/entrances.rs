@@ -329,11 +329,14 @@ fn every_entrance_accepts_every_name() {
     let copy = copy_folder(&store.path("prod"), &dir.path().join("copy"));
     let mut folders = 0..;
 
+    let incomplete = dir.path().to_str().unwrap();
+    server.quorate(&["restore", incomplete, "--dry-run"]).exits(2, &["has no .metadata"]);
+
     let no_slash = format!("s3://{BUCKET}/prod");
     let hint = format!("add a slash: {no_slash}/");
-    server.quorate(&["etcd", "snapshot-restore", "--name", &no_slash, "--dry-run"]).exits(1, &[&hint]);
+    server.quorate(&["etcd", "snapshot-restore", "--name", &no_slash, "--dry-run"]).exits(5, &[&hint]);
     let new = Node::new(&Etcd::usual()).config(&format!("token: {TOKEN}\n{}", store.config()));
-    new.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={no_slash}")]).exits(1, &[&hint]);
+    new.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path={no_slash}")]).exits(5, &[&hint]);
 
     for entrance in entrances() {
         if !entrance.needs_running_server() && server.is_started() {

@@ -73,6 +73,8 @@ impl KinshipEvidence {
 pub struct BackupStanding {
     /// Says how much newer data can be restored, and how.
     pub newer: Option<String>,
+    /// The command that restores that data. It names the data exactly, because a restore changes what `@latest` means.
+    pub newer_command: Option<String>,
     /// True if the operator has asked for the newest snapshot, and may therefore expect the newest data.
     pub is_latest: bool,
     /// Set if a restore has discarded the data in the snapshot.
@@ -90,6 +92,8 @@ pub struct BackupReview {
     pub has_own_data: bool,
     pub standing: BackupStanding,
     pub kinship: Kinship,
+    /// The members in the snapshot, if it has none of quorate's keys.
+    pub plain_members: Vec<String>,
     /// The servers that are serving the backup's cluster, and that the restore does not replace.
     pub serving: Vec<String>,
     /// Whether authentication is enabled in the data that is replaced, if that is known.
@@ -128,30 +132,46 @@ impl BackupReview {
     /// Returns the hazards of restoring the backup, the gravest first.
     #[must_use]
     pub fn notes(&self, contents: &RestoredContents) -> Vec<PlanNote> {
-        let BackupStanding { newer, is_latest, discarded, doubt, .. } = &self.standing;
+        let BackupStanding { discarded, doubt, .. } = &self.standing;
         let auth =
             if contents.is_auth_enabled { NoteKind::AuthenticationEnabled } else { NoteKind::AuthenticationDisabled };
-
-        // An operator who replaces the server's own data with a named backup means to go back.
-        let newer = if *is_latest || !self.has_own_data { newer.clone() } else { None };
 
         let found = [
             (auth, self.auth_change(contents).note()),
             (NoteKind::OtherCluster, self.other_cluster()),
             (NoteKind::ClusterServing, self.cluster_serving()),
             (NoteKind::DiscardedData, discarded.clone()),
-            (NoteKind::NewerData, newer),
+            (NoteKind::NewerData, self.newer_data()),
             (NoteKind::DoubtfulBackup, doubt.clone()),
             (NoteKind::RevisionGoesBack, self.revision_goes_back(contents)),
             (NoteKind::Kubernetes, contents.has_kubernetes_keys.then(|| STOP_CONTROLLERS.to_owned())),
             (NoteKind::Leases, dropped_leases(contents)),
             (NoteKind::Alarms, self.alarms(contents)),
             (NoteKind::EtcdVersion, contents.version_note.clone()),
+            (NoteKind::Other, self.plain_etcd()),
         ];
 
         let mut notes: Vec<PlanNote> = found.into_iter().filter_map(|(kind, text)| Some(kind.note(text?))).collect();
         notes.sort_by_key(|note| note.kind);
         notes
+    }
+
+    fn newer_data(&self) -> Option<String> {
+        // An operator who replaces the server's own data with a named backup means to go back.
+        let BackupStanding { newer, newer_command, is_latest, .. } = &self.standing;
+        let newer = newer.as_ref().filter(|_| *is_latest || !self.has_own_data)?;
+
+        Some(match newer_command.as_ref().filter(|_| self.target == RestoreTarget::Cluster) {
+            Some(command) => format!("{newer}. To get that data after this restore, run: {command}"),
+            None => newer.clone(),
+        })
+    }
+
+    /// Such a snapshot may also be from before an adoption, so it is not called another cluster's.
+    fn plain_etcd(&self) -> Option<String> {
+        let is_news = self.has_own_data && self.target == RestoreTarget::Cluster && !self.plain_members.is_empty();
+        let members = listed(&self.plain_members.iter().map(String::as_str).collect::<Vec<_>>());
+        is_news.then(|| format!("this snapshot is from an etcd that quorate did not run, on {members}"))
     }
 
     fn other_cluster(&self) -> Option<String> {
@@ -257,6 +277,25 @@ mod tests {
             let standing = BackupStanding { newer: Some("newer".into()), is_latest, ..BackupStanding::default() };
             let review = BackupReview { has_own_data, standing, ..BackupReview::default() };
             assert_eq!(kinds(&review, &RestoredContents::default()), [NewerData].repeat(expected));
+        }
+    }
+
+    #[test]
+    fn result_of_a_restore_names_the_newer_data_exactly() {
+        let newer_command = Some("quorate restore @7:a-1".to_owned());
+        let standing = BackupStanding { newer: Some("use @latest".into()), newer_command, ..BackupStanding::default() };
+
+        for (target, expected) in [(RestoreTarget::Cluster, true), (RestoreTarget::File, false)] {
+            let review = BackupReview { target, standing: standing.clone(), ..BackupReview::default() };
+            assert_eq!(review.notes(&RestoredContents::default())[0].message.ends_with("@7:a-1"), expected);
+        }
+    }
+
+    #[test]
+    fn snapshot_of_plain_etcd_is_only_news_on_a_server_with_data() {
+        for (has_own_data, expected) in [(true, 1), (false, 0)] {
+            let review = BackupReview { has_own_data, plain_members: vec!["m1".into()], ..BackupReview::default() };
+            assert_eq!(kinds(&review, &RestoredContents::default()), [Other].repeat(expected));
         }
     }
 

@@ -88,6 +88,15 @@ pub fn exact_name(point: &RestorablePoint) -> String {
     }
 }
 
+/// Returns `name` in `folder`, as a word for a shell. An empty folder stands for the usual stores.
+fn in_folder(folder: &str, name: &str) -> String {
+    if folder.is_empty() {
+        name.to_owned()
+    } else {
+        quorate_base::shell::quote(&format!("{}{name}", escape_control(folder))).to_string()
+    }
+}
+
 fn abandon_command(timeline: &Timeline) -> String {
     with_given_flags(&format!("quorate backups abandon {timeline}"))
 }
@@ -343,7 +352,7 @@ impl Catalog {
         named: NamedAs<'_>,
     ) -> Option<String> {
         let newest = self.newest(history)?;
-        let name = format!("{}{}", escape_control(named.folder), self.advised_name(history, &newest));
+        let name = in_folder(named.folder, &self.advised_name(history, &newest));
         let time = zoned_second(newest.time_ms);
         let this = if named.is_moment { "this moment" } else { "this snapshot" };
 
@@ -361,6 +370,12 @@ impl Catalog {
             let revisions = plural(count, "revision");
             format!("{place} {revisions} after {this}, up to {time}. For the newest data, use {name}")
         })
+    }
+
+    /// Returns a command that restores the newest state of `history` in `folder`, whatever is restored or saved later.
+    pub(crate) fn restore_newest_command(&self, history: &History, folder: &str) -> Option<String> {
+        let name = in_folder(folder, &exact_name(&self.newest(history)?));
+        Some(with_given_flags(&format!("quorate restore {name}")))
     }
 
     /// Explains that the backups continue after `newest` with another token, if they do.

@@ -129,11 +129,15 @@ impl SnapshotLocator {
             vec![std::path::absolute(dir).unwrap_or_else(|_| PathBuf::from(dir))]
         };
 
+        // A server with a quorum only accepts its current timeline, which a copy or another folder need not have.
+        let mut owner = self.owner.clone();
+        owner.has_quorum &= FolderName::whole(&name.folder).is_newest_state_of(&self.s3);
+
         Ok(Self {
             dirs,
             s3,
             provider: self.provider.clone(),
-            owner: self.owner.clone(),
+            owner,
             whose: self.whose.clone(),
             data: self.data.clone(),
             notify: self.notify,

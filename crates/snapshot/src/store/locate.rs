@@ -134,6 +134,9 @@ impl SnapshotLocator {
         if named.contains('/') {
             let path = std::path::absolute(path_of(named)).unwrap_or_else(|_| PathBuf::from(path_of(named)));
             let path = existing_path(&path)?.ok_or_else(|| missing_path_error(&path))?;
+            if path.is_dir() && !path.join(crate::manifest::METADATA_DIR).is_dir() {
+                return Err(LocateError::IncompleteCopy(quorate_base::text::escape_control(named)).into());
+            }
             return Ok(SearchMatch { snapshot: LocatedSnapshot::Local(dir::resolved(&path)), catalog: None });
         }
         if self.s3.is_asked {
