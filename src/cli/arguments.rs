@@ -313,9 +313,13 @@ mod tests {
                 let fits = |argument: &&Arg| !excludes(empty, argument) && !excludes(argument, empty);
                 for argument in command.get_arguments().filter(takes_value).filter(fits) {
                     let is_it = argument.get_id() == empty.get_id();
+                    let is_required_by_it =
+                        path.len() == 2 && empty.get_id() == "initial_cluster" && argument.get_id() == "members_out";
                     let value = if is_it { String::new() } else { sample(argument) };
                     match argument.get_long() {
-                        Some(long) if is_it || is_needed(&argument) => argv.push(format!("--{long}={value}")),
+                        Some(long) if is_it || is_needed(&argument) || is_required_by_it => {
+                            argv.push(format!("--{long}={value}"))
+                        }
                         None if is_it || is_needed(&argument) => argv.push(value),
                         _ => {}
                     }

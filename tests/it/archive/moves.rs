@@ -50,7 +50,7 @@ fn restore_after_a_move_names_the_state_before_it() {
     let plan = node.quorate(&["restore", "--to=latest", "--dry-run"]);
     let plan = plan.succeeds().split_whitespace().collect::<Vec<_>>().join(" ");
     node.stop();
-    assert!(plan.contains("from the cluster that") && !plan.contains("another machine"), "{plan}");
+    assert!(plan.contains("the data as of") && !plan.contains("another machine"), "{plan}");
 
     copy_dir(&node.data_dir, &image.data_dir);
     copy_dir(&image.data_dir, &node.data_dir);

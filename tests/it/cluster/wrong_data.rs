@@ -184,7 +184,8 @@ fn member_that_is_one_write_ahead_in_a_busy_cluster_is_replaced_and_its_data_is_
     let writers: Vec<Writer> =
         (0..4).map(|seed| Writer::start(vec![cluster[0].access()], seed).at_full_rate()).collect();
     cluster[2].start();
-    cluster[0].wait_event("member-differs", &["node3", "may have writes"]);
+    // The other servers may only compare their data once the member has already been replaced.
+    cluster[2].wait_event("member-differs", &["node3", "may have writes"]);
     let ledgers: Vec<_> = writers.into_iter().map(Writer::stop).collect();
 
     wait_replaced(&mut cluster, 2, &id);

@@ -63,7 +63,8 @@ fn image_is_reported_and_a_restore_asks_until_the_hold_is_released() {
     for _ in 0..30 {
         cluster.put("since", "1");
     }
-    node.quorate(&["backup"]).succeeds();
+    // The lost snapshot may be from this very second, so this one needs another base name.
+    node.quorate(&["backup", "--name=since"]).succeeds();
     restore_newest(&store).fails(ErrorCode::SnapshotAmbiguous, &[&lost]);
     node.quorate(&["etcd-snapshot", "restore", "latest", "--members-out=members"])
         .fails(ErrorCode::SnapshotAmbiguous, &[&lost]);
@@ -85,7 +86,7 @@ fn image_with_an_archive_is_reported_and_a_restore_asks_until_the_timeline_is_ab
     node.hint(ErrorCode::EtcdWentBack, "--members-out");
     assert!(node.http_get("/metrics").unwrap().1.contains("quorate_external_etcd_went_back 1"));
     cluster.put("since", "1");
-    node.quorate(&["backup"]).succeeds();
+    node.quorate(&["backup", "--name=since"]).succeeds();
     restore_newest(&store).fails(ErrorCode::SnapshotAmbiguous, &[]);
     node.quorate(&["restore", "--members-out=members", "--yes"]).fails(ErrorCode::SnapshotAmbiguous, &["abandon"]);
     node.quorate(&["etcd-snapshot", "export", "@latest", "plain.db"]).fails(ErrorCode::SnapshotAmbiguous, &[]);

@@ -7,13 +7,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quorate_base::error::ErrorCode;
 use quorate_plan::restore::hazards::RestoreTarget;
 use quorate_plan::restore::intent::RestoreEntrance;
 use quorate_plan::restore::note::NoteKind;
 use serde_json::Value;
 
 use super::snapshot_dir;
-use crate::archive::bucket::{uploading, wait_uploaded};
+use crate::archive::bucket::{uploading, uploading_config, wait_uploaded};
 use crate::archive::{put, start_archiving};
 use crate::kit::external::ExternalCluster;
 use crate::kit::s3::{BUCKET, Store};
@@ -317,7 +318,8 @@ fn every_entrance_reports_every_hazard() {
 #[test]
 fn every_entrance_accepts_every_name() {
     let store = Store::start();
-    let mut server = uploading(Node::new(&Etcd::usual()).config(&format!("token: {TOKEN}\n")), &store);
+    let mut server =
+        uploading(Node::new(&Etcd::usual()), &store).config(&format!("token: {TOKEN}\n{}", uploading_config(&store)));
     start_archiving(&mut server);
     put(&server, "key", "saved");
     let (name, saved) = back_up(&server, "saved");
@@ -330,7 +332,7 @@ fn every_entrance_accepts_every_name() {
     let mut folders = 0..;
 
     let incomplete = dir.path().to_str().unwrap();
-    server.quorate(&["restore", incomplete, "--dry-run"]).exits(2, &["has no .metadata"]);
+    server.quorate(&["restore", incomplete, "--dry-run"]).fails(ErrorCode::ReadFailed, &["has no .metadata"]);
 
     let no_slash = format!("s3://{BUCKET}/prod");
     let hint = format!("add a slash: {no_slash}/");

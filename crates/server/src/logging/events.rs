@@ -25,7 +25,9 @@ pub const EVENTS: &[(&str, &str)] = &[
     ("join-progress", "The server is copying the cluster's data. `copied` and `expected` are in bytes."),
     (
         "rejoin-waiting",
-        "The local data is outdated, so the server is waiting for a quorum of the other servers before it starts etcd.",
+        "The server is waiting for the other servers before it starts etcd, for example because its data is outdated. \
+         If the line has the code `cluster-conflict`, it is \
+         [waiting for your choice](../recover/restore.md#a-restored-server-waits-for-a-choice).",
     ),
     (
         "starting-again",

@@ -35,7 +35,7 @@ pub(crate) enum LocateError {
     Cancelled,
     #[error("found no backups of this cluster in {0}")]
     EmptyFolder(String),
-    #[error("{0} is a directory, but not a complete copy of a folder of backups, because it has no .metadata")]
+    #[error("{0} is neither a regular file nor a complete copy of a folder of backups, because it has no .metadata")]
     IncompleteCopy(String),
     /// The `s3://` URL does not contain an object key.
     #[error("{0} is not a snapshot URL: expected s3://BUCKET/KEY")]
@@ -67,7 +67,7 @@ diagnostic! { LocateError {
         shell::quote_path(here)
     ),
     Self::EmptyFolder(_) => NoGoodSnapshot("check the folder, and pass the cluster's token with --token-file"),
-    Self::IncompleteCopy(_) => Usage(
+    Self::IncompleteCopy(_) => ReadFailed(
         "name a snapshot in it, or copy the folder again with the subdirectories whose names start with a dot"
     ),
     Self::NoKey(url) => Usage("specify a snapshot in the bucket, such as {}/{LATEST}", url.trim_end_matches('/')),
