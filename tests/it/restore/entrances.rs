@@ -111,7 +111,13 @@ impl Entrance {
             Rke1 => server.quorate(&["etcd", "snapshot-restore", "--name", backup, "--dry-run", "--output=json"]),
             Stopped => restore(server, &[]),
             NewMachine => restore(&new, &[]),
-            Rehearsal => restore(&new, &["--copy"]),
+            Rehearsal => {
+                // A copy must not have the bucket in its configuration, because it would write there.
+                let as_flag = |line: &str| format!("--{}", line.replacen(": ", "=", 1).replace('\'', ""));
+                let bucket: Vec<String> = config.lines().map(as_flag).collect();
+                let more: Vec<&str> = bucket.iter().map(String::as_str).chain(["--copy"]).collect();
+                restore(&new.config(&format!("token: {TOKEN}\n")), &more)
+            }
             MembersOut => new.quorate(&["restore", backup, "--members-out", &out, "--output=json"]),
             DataDirOut => {
                 new.quorate(&["etcd-snapshot", "restore", backup, "--data-dir-out", &out, "--target-version=3.6"])
