@@ -318,7 +318,7 @@ mod tests {
                     let value = if is_it { String::new() } else { sample(argument) };
                     match argument.get_long() {
                         Some(long) if is_it || is_needed(&argument) || is_required_by_it => {
-                            argv.push(format!("--{long}={value}"))
+                            argv.push(format!("--{long}={value}"));
                         }
                         None if is_it || is_needed(&argument) => argv.push(value),
                         _ => {}

@@ -93,7 +93,7 @@ fn in_folder(folder: &str, name: &str) -> String {
     if folder.is_empty() {
         name.to_owned()
     } else {
-        quorate_base::shell::quote(&format!("{}{name}", escape_control(folder))).to_string()
+        quorate_base::shell::quote(&format!("{}{name}", escape_control(folder)))
     }
 }
 
