@@ -326,6 +326,7 @@ fn while_writing(cluster: &mut Cluster, checks: impl FnOnce(&mut Node) + Send) {
             while is_writing.load(Ordering::Relaxed) {
                 majority.quorate(&["etcdctl", "put", "key", "majority", &majority.own_endpoint()]);
                 majority.quorate(&["backups"]);
+                // This paces the writes, and waits for nothing.
                 std::thread::sleep(Duration::from_millis(500));
             }
         });

@@ -129,7 +129,10 @@ pub fn servers_to_join<'a>(own: &LocalMemberState, answers: &'a [SurveyAnswer]) 
 #[must_use]
 pub fn previous_to_join<'a>(own: &'a LocalMemberState, answers: &[SurveyAnswer]) -> Option<&'a PreviousCluster> {
     let has_data = |answer: &SurveyAnswer| answer.cluster_id != own.cluster_id && answer.blocked_by().is_none();
-    own.unserved.as_ref()?.blocked_by.as_ref().filter(|_| answers.iter().any(has_data))
+    if !answers.iter().any(has_data) {
+        return None;
+    }
+    own.unserved.as_ref()?.blocked_by.as_ref()
 }
 
 /// Remembers the earlier surveys of one start, so that a later incarnation still counts for a while after its server

@@ -90,7 +90,11 @@ fn goes_first(rival: &SurveyAnswer, own: &LocalMemberState, recovered: &Recovere
         return false;
     }
 
-    let Some(theirs) = rival.recovered.as_ref().filter(|_| rival.is_unserved) else { return true };
+    if !rival.is_unserved {
+        return true;
+    }
+
+    let Some(theirs) = &rival.recovered else { return true };
     (theirs.revision, Reverse(&rival.cluster_id)) > (recovered.revision, Reverse(&own.cluster_id))
 }
 

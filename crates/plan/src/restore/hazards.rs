@@ -58,7 +58,10 @@ impl KinshipEvidence {
     /// from before its backup.
     #[must_use]
     pub fn kinship(&self) -> Kinship {
-        let Some(id) = self.backup_id.as_ref().filter(|_| !self.own_ids.is_empty()) else { return Kinship::Unknown };
+        let Some(id) = &self.backup_id else { return Kinship::Unknown };
+        if self.own_ids.is_empty() {
+            return Kinship::Unknown;
+        }
         if self.is_in_own_history || self.own_ids.contains(id) {
             return Kinship::Own;
         }
@@ -159,11 +162,16 @@ impl BackupReview {
     fn newer_data(&self) -> Option<String> {
         // An operator who replaces the server's own data with a named backup means to go back.
         let BackupStanding { newer, newer_command, is_latest, .. } = &self.standing;
-        let newer = newer.as_ref().filter(|_| *is_latest || !self.has_own_data)?;
+        if self.has_own_data && !is_latest {
+            return None;
+        }
 
-        Some(match newer_command.as_ref().filter(|_| self.target == RestoreTarget::Cluster) {
-            Some(command) => format!("{newer}. To get that data after this restore, run: {command}"),
-            None => newer.clone(),
+        let newer = newer.as_ref()?;
+        Some(match (newer_command, self.target) {
+            (Some(command), RestoreTarget::Cluster) => {
+                format!("{newer}. To get that data after this restore, run: {command}")
+            }
+            _ => newer.clone(),
         })
     }
 
