@@ -220,7 +220,13 @@ impl SnapshotLocator {
 
         let newest = locator.newest_state(&folder).await?;
         let mut resolved = locator.resolve_in_stores(&newest.name, unflushed).await?;
-        resolved.notes.extend(newest.notes);
+
+        let mut log = SearchLog::new(self.notify);
+        for note in newest.notes {
+            log.warn(Some(note));
+        }
+        resolved.notes.append(&mut log.notes);
+
         if let ResolvedData::Snapshot { catalog, .. } = &mut resolved.data {
             *catalog = Some(Box::new(newest.catalog));
         }

@@ -337,6 +337,13 @@ fn every_entrance_accepts_every_name() {
     let copy = copy_folder(&store.path("prod"), &dir.path().join("copy"));
     let mut folders = 0..;
 
+    let no_archive = copy_folder(&store.path("prod"), &dir.path().join("no-archive"));
+    fs::remove_dir_all(format!("{no_archive}/.changes")).unwrap();
+    for entrance in [Running, Rehearsal, Export] {
+        let outcome = entrance.run(&server, "", &no_archive, &[]);
+        assert!(outcome.text.contains("no .changes directory"), "{entrance:?}: {outcome:#?}");
+    }
+
     let incomplete = dir.path().to_str().unwrap();
     server.quorate(&["restore", incomplete, "--dry-run"]).fails(ErrorCode::ReadFailed, &["has no .metadata"]);
 

@@ -169,7 +169,17 @@ impl SnapshotLocator {
             report.with_next(format!("{before}To continue with the older data anyway, name it: {exact}"))
         });
 
-        let notes = catalog.rival_notes(history).into_iter().chain(catalog.rollback_note(history)).collect();
+        let mut notes = catalog.rival_notes(history);
+        notes.extend(catalog.rollback_note(history));
+
+        // A copy from a cluster without an archive looks like a copy that has left the archive out.
+        if !self.s3.is_on && !self.snapshot_dir().join(ARCHIVE_DIR).is_dir() {
+            notes.push(format!(
+                "this copy has no {ARCHIVE_DIR} directory, so any changes after its newest snapshot are missing. If \
+                 the bucket has that directory, copy it too"
+            ));
+        }
+
         Ok(NewestInFolder { name, shortfall, notes, catalog })
     }
 }
