@@ -7,6 +7,7 @@ use etcd_client::{Txn, TxnOp};
 use quorate_base::error::{ErrorCode, ErrorReport};
 use quorate_recovery::operation::RESERVED_FREE_BYTES;
 use quorate_snapshot::fetch::FetchStep;
+use quorate_snapshot::trailer::TRAILER_BYTES;
 
 use super::new_machine::{bare_machine, restore_from_url};
 use super::{json, restore, restored, value};
@@ -247,7 +248,6 @@ fn progress_is_shown_while_only_segments_are_downloading() {
 
 #[test]
 fn snapshot_that_changes_after_the_plan_is_not_restored() {
-    const TRAILER_BYTES: usize = 32;
     let store = Store::start();
     let mut node = server(&store);
     start_archiving(&mut node);
@@ -273,7 +273,7 @@ fn snapshot_that_changes_after_the_plan_is_not_restored() {
         let built = files_under(&node.data_dir).into_iter().find(|path| path.ends_with("member/snap/db")).unwrap();
         let changed = if is_download { &built } else { &file };
         let mut bytes = fs::read(changed).unwrap();
-        assert!(bytes.len() + TRAILER_BYTES >= original.len(), "the snapshot has been rewritten");
+        assert!(bytes.len() as u64 + TRAILER_BYTES >= original.len() as u64, "the snapshot has been rewritten");
         // Free pages may have further copies of the value.
         let places: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"planned value")).collect();
         for at in places {

@@ -74,7 +74,8 @@ fn keys_and_ls_show_which_key_opens_which_snapshot() {
     assert_eq!(key_rows(&keys(&node, &[])), json!([["token", 0, true]]));
     let plain = save(&node, &["--name", "plain"]);
     assert_eq!((&list(&node)[0]["encrypted"], &list(&node)[0]["signature"]), (&json!(false), &Value::Null));
-    assert!(!node.quorate(&["status"]).out.contains("encryption is on"));
+    let status = node.quorate(&["status"]).out.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(status.contains("encryption is off"), "{status}");
     remove_signature(&path_of(&plain));
 
     reconfigure(&node, &(store.config() + TOKEN_MODE), "token");

@@ -260,7 +260,7 @@ impl Engine {
     ) -> Result<T, EngineError> {
         let asked = async {
             self.jobs.send(WriterJob::Write(request)).await.map_err(|_| EngineError::Stopped)?;
-            answer.await.map_err(|_| EngineError::Stopped)
+            self.wait_for_reply(answer).await
         };
         let late = || self.shared.following.as_ref().map_or(EngineError::TimedOut, ReplicaState::timeout_error);
         tokio::time::timeout(REQUEST_TIMEOUT, asked).await.unwrap_or_else(|_| Err(late()))
