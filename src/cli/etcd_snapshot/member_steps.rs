@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use quorate_base::shell;
+use quorate_base::text::escape_control;
+use quorate_plan::suspect_folder::SuspectFolder;
 
 /// What the steps need to know about a restore.
 pub(super) struct MemberSteps<'a> {
@@ -15,6 +17,8 @@ pub(super) struct MemberSteps<'a> {
     pub is_kubernetes: bool,
     /// The steps for the host files, if the backup has any.
     pub host_files: Option<&'a str>,
+    /// The folder that the data is from, if it was read as it was at an earlier time.
+    pub suspect: Option<&'a SuspectFolder>,
 }
 
 impl MemberSteps<'_> {
@@ -37,7 +41,16 @@ impl MemberSteps<'_> {
             ("stop etcd's clients and then etcd", "Then start its clients.")
         };
 
-        let mut text = format!(
+        let mut text = self.suspect.map_or_else(String::new, |folder| {
+            format!(
+                "{} may have forged backups. Before you begin, set another\netcd-s3-folder in every service and job \
+                 that backs up this etcd.\n\n",
+                escape_control(&folder.url())
+            )
+        });
+
+        let _ = write!(
+            text,
             "1. On ALL members, {stop}.\n\
              2. Copy each member's directory to the same path on its machine.\n\
              3. On each member, set DATA to etcd's --data-dir, such as DATA=/var/lib/etcd.\n   \

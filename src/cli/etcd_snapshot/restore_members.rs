@@ -14,11 +14,14 @@ use quorate_base::text::escape_control;
 use quorate_base::version::EtcdVersion;
 use quorate_base::{clock, durable, random};
 use quorate_boltdb::membership::{InitialMembership, MembershipError};
-use quorate_config::RawOptions;
+use quorate_config::s3::suspect_file;
+use quorate_config::{Config, RawOptions};
+use quorate_etcd::cluster::record_file;
 use quorate_plan::restore::check_not_empty;
 use quorate_plan::restore::hazards::RestoredContents;
 use quorate_plan::restore::note::PlanNote;
 use quorate_plan::revision::RevisionBump;
+use quorate_plan::suspect_folder::SuspectFolder;
 use quorate_recovery::build::{DataDirSpec, DroppedLeases};
 use quorate_recovery::review;
 use quorate_snapshot::host_files::output::{OUTPUT_DIR, free_path};
@@ -29,6 +32,7 @@ use crate::cli::etcd_snapshot::member_list::{self, MemberList, MemberUrls};
 use crate::cli::etcd_snapshot::member_steps::MemberSteps;
 use crate::cli::etcd_snapshot::restore_build::{DataDirBuilder, host_file_notes};
 use crate::cli::output;
+use crate::cli::restore::external::is_configured;
 
 const STEPS_FILE: &str = "STEPS.txt";
 
@@ -104,6 +108,27 @@ fn directory_names(members: &[MemberUrls]) -> Result<Vec<String>, MemberListErro
     match names.iter().find(is_unusable) {
         Some(name) => Err(MemberListError::Name(escape_control(name))),
         None => Ok(names),
+    }
+}
+
+/// Keeps the backups that this machine makes of an external etcd out of `folder`, and returns a note if it has done so.
+/// A server that runs its own etcd is not affected by the restore, so it keeps its folder.
+fn avoid_on_this_machine(config: &Config, folder: &SuspectFolder) -> Result<Option<PlanNote>, AppError> {
+    let data = config.data();
+    let is_service = is_configured(config);
+    if !is_service && !matches!(record_file::load(&data), Ok(None)) {
+        return Ok(None);
+    }
+
+    match suspect_file::store(&data, folder) {
+        Ok(()) => Ok(Some(PlanNote::from(format!(
+            "quorate on this machine does not use {} any more. If nobody has tampered with that folder, run: {}",
+            folder.url(),
+            config.invocation.command("backups confirm")
+        )))),
+        Err(error) if is_service => Err(error.into()),
+        // Any user can build the directories, and the steps say to change the folder.
+        Err(_) => Ok(None),
     }
 }
 
@@ -188,7 +213,8 @@ impl MembersBuild {
         let cluster_id = self.spec.membership.cluster_id;
         let is_kubernetes = built.inspection.has_kubernetes_keys;
         let host_files = written.as_ref().map(|written| written.steps.as_str());
-        let steps = MemberSteps { out, members: names, cluster_id, is_kubernetes, host_files };
+        let suspect = builder.source.provenance.suspect_folder.as_ref();
+        let steps = MemberSteps { out, members: names, cluster_id, is_kubernetes, host_files, suspect };
         let steps = format!(
             "Built the data for {}: {}, revision {}, new cluster ID {cluster_id:x}.\nNothing has been stopped or \
              replaced yet.\n\n{}",
@@ -201,9 +227,13 @@ impl MembersBuild {
         durable::write_file(&draft.proc_path().join(STEPS_FILE), steps.as_bytes(), PRIVATE_FILE_MODE)?;
         let entries: Vec<&str> =
             names.iter().map(String::as_str).chain(written.and(files_name.to_str())).chain([STEPS_FILE]).collect();
+
+        // The record comes first, so that no crash can leave the restored data without it.
+        let avoided = suspect.map(|folder| avoid_on_this_machine(&builder.config, folder)).transpose()?.flatten();
         builder.publish(draft, &entries)?;
 
         let mut notes = builder.notes(&built, &self.spec);
+        notes.extend(avoided);
         notes.extend(self.member_note.clone().map(PlanNote::from));
         notes.extend(host_file_notes(&files));
         let keys = built.inspection.keys;

@@ -30,7 +30,7 @@ struct NeedsDirectory;
 diagnostic!(NeedsDirectory => EtcdExternal("add --members-out DIR. The steps to put the directories in place are printed"));
 
 /// Checks whether this server backs up an external etcd. The running server may have that setting as a flag.
-pub(super) fn is_configured(config: &Config) -> bool {
+pub(in crate::cli) fn is_configured(config: &Config) -> bool {
     config.external.is_some() || config.data().external().exists()
 }
 

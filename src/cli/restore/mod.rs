@@ -6,7 +6,7 @@
 
 mod args;
 mod context;
-mod external;
+pub(super) mod external;
 mod new_machine;
 mod offline;
 mod online;

@@ -11,16 +11,24 @@ use crate::archive::bucket::wait_uploaded;
 use crate::archive::{archiving, put, start_archiving};
 use crate::encryption::TOKEN_MODE;
 use crate::kit::bucket_proxy::{BucketProxy, Conditions};
+use crate::kit::external::ExternalCluster;
 use crate::kit::old_cluster::record_past;
 use crate::kit::s3::{ACCESS_KEY, SECRET_KEY, Store};
 use crate::kit::seaweedfs::SeaweedFs;
-use crate::kit::{Cluster, Etcd, Node, TOKEN, Writer, eventually};
+use crate::kit::{Cluster, Etcd, Node, TOKEN, Writer, eventually, number};
 use crate::s3::others::Moto;
 
 const FOLDER: &str = "s3://backups/prod/";
 
 fn config(moto: &Moto) -> String {
     format!("{}{TOKEN_MODE}etcd-s3-archive: true\netcd-archive-interval: 1s\n", moto.config("backups"))
+}
+
+fn versioned_store() -> Option<Moto> {
+    let moto = Moto::start()?;
+    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    moto.request("PUT", "backups?versioning", enabled);
+    Some(moto)
 }
 
 fn server(moto: &Moto) -> Node {
@@ -53,12 +61,7 @@ fn attack(moto: &Moto) {
 
 #[test]
 fn one_command_with_a_read_only_key_undoes_an_attack_on_the_bucket() {
-    let Some(moto) = Moto::start() else { return };
-    moto.request(
-        "PUT",
-        "backups?versioning",
-        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
-    );
+    let Some(moto) = versioned_store() else { return };
 
     let mut lost = server(&moto);
     start_archiving(&mut lost);
@@ -118,12 +121,7 @@ fn one_command_with_a_read_only_key_undoes_an_attack_on_the_bucket() {
 
 #[test]
 fn running_cluster_goes_back_with_its_bucket_and_moves_to_another_folder() {
-    let Some(moto) = Moto::start() else { return };
-    moto.request(
-        "PUT",
-        "backups?versioning",
-        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
-    );
+    let Some(moto) = versioned_store() else { return };
     let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| archiving(node).config(&config(&moto)));
     cluster.start_ready();
     put(&cluster[0], "key", "good");
@@ -158,6 +156,43 @@ fn running_cluster_goes_back_with_its_bucket_and_moves_to_another_folder() {
 }
 
 #[test]
+fn service_of_an_external_etcd_avoids_the_attacked_folder() {
+    let Some(moto) = versioned_store() else { return };
+    let mut cluster = ExternalCluster::plain(&Etcd::usual(), 1);
+    cluster.start();
+    cluster.put("key", "good");
+
+    let proxy = BucketProxy::start(moto.endpoint.parse().unwrap());
+    let bucket = moto.config("backups").replace(&moto.endpoint, &proxy.address.to_string());
+    let mut service = Node::new(&Etcd::usual()).config(&format!("{}{bucket}", cluster.config()));
+    service.start_ready();
+    eventually("a backup", || (service.quorate(&["backup"]).code == Some(0)).then_some(()));
+    let as_of = format!("--s3-as-of={}", quiet_moment());
+
+    let members_out = |name: &str| format!("--members-out={}", cluster.file(name));
+    service.quorate(&["restore", &members_out("planned"), &as_of, "--dry-run"]).succeeds();
+    assert!(!service.server_dir().join("suspect-folder.json").exists());
+
+    let restored = service.quorate(&["restore", &members_out("restored"), &as_of]);
+    assert!(restored.succeeds().contains("etcd-s3-folder in every service"), "{restored:#?}");
+    service.hint(ErrorCode::BackupsAtRisk, "backups confirm");
+    service.quorate(&["restore", FOLDER, &members_out("again")]).fails(ErrorCode::SnapshotAmbiguous, &["forged"]);
+
+    service.stop();
+    proxy.requests();
+    service.start_ready();
+    service.hint(ErrorCode::BackupsAtRisk, "backups confirm");
+    service.quorate(&["backup"]).succeeds();
+    assert_eq!(proxy.requests(), [""; 0]);
+
+    service.quorate(&["backups", "confirm", "--yes"]).succeeds();
+    service.wait_resolved(ErrorCode::BackupsAtRisk);
+    service.quorate(&["backup"]).succeeds();
+    assert!(proxy.requests().iter().any(|line| line.starts_with("PUT")));
+    service.stop();
+}
+
+#[test]
 fn earlier_state_needs_versions_and_a_flag() {
     let Some(moto) = Moto::start() else { return };
     moto.request("PUT", "backups/prod/snapshot", "");
@@ -178,10 +213,11 @@ fn deleted_backups_come_back_from_seaweedfs() {
     recover_deleted_past(Duration::from_secs(600));
 }
 
+/// `QUORATE_TEST_DAYS` selects a longer period.
 #[test]
 #[ignore = "make soak"]
 fn day_of_deleted_backups_comes_back_from_seaweedfs() {
-    recover_deleted_past(Duration::from_secs(24 * 3600));
+    recover_deleted_past(Duration::from_secs(24 * 3600 * number("QUORATE_TEST_DAYS", 1)));
 }
 
 /// Returns the paths of all files below `dir`, each after `prefix`.

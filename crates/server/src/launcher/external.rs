@@ -30,7 +30,7 @@ use quorate_services::on_event::EventHook;
 use quorate_services::own_faults::OwnFaults;
 use quorate_services::rolling::LauncherControls;
 use quorate_services::scheduler::Scheduler;
-use quorate_services::snapshots::{archive, bucket_watch, drill, schedule, uploads};
+use quorate_services::snapshots::{archive, bucket_watch, drill, schedule, suspect_folder, uploads};
 use quorate_services::state::ServerState;
 use quorate_services::storage::StorageMonitor;
 use quorate_services::token_copy::CopiedTokens;
@@ -202,6 +202,7 @@ fn assemble(
         quorate_services::snapshots::after_event::after_member_change(state.snapshots.clone(), service.clone()),
     );
     tasks.spawn("external", monitor::run(state.clone(), service, health));
+    tasks.spawn("suspect-folder", suspect_folder::run(state.snapshots.clone(), snapshot_settings.clone()));
     tasks.spawn("storage", storage_monitor.without_etcd().run());
     tasks.spawn_finite("on-event", on_event::run(event_runner));
 

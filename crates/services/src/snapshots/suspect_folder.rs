@@ -16,7 +16,8 @@ use tokio::time::sleep;
 
 use crate::snapshots::service::SnapshotService;
 
-/// How often the record is read while it is unconfirmed, because a command confirms it by changing the file.
+/// How often the record is read while a command may change the file. A command confirms the record, and creates it for
+/// an external etcd.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the record until the server stops.
@@ -31,7 +32,7 @@ pub async fn run(service: Arc<SnapshotService>, settings: watch::Sender<Snapshot
 
         let is_open = own.borrow().as_ref().is_some_and(|folder| !folder.is_confirmed);
         tokio::select! {
-            () = sleep(CHECK_INTERVAL), if is_open => {}
+            () = sleep(CHECK_INTERVAL), if is_open || service.context.external.is_some() => {}
             Ok(()) = views.changed() => {}
             _ = own.changed() => {}
         }
