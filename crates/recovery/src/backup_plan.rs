@@ -86,7 +86,7 @@ pub async fn resolve(
             provenance.standing.doubt = blocking(move || retired::wrong_data_warning(&data, &path)).await?;
         }
 
-        if intent.stops_at(RestoreObstacle::UncertainTime) {
+        if intent.stops_at(RestoreObstacle::UncertainData) {
             provenance.refuse_uncertain()?;
         }
         provenance.notes.extend(provenance.uncertain.take().map(|doubt| doubt.message));
@@ -116,8 +116,16 @@ pub async fn check_end(
     }
 }
 
-/// Fails if `latest` has selected the snapshot `name`, whose data a restore has discarded.
-pub fn check_not_discarded(intent: RestoreIntent, provenance: &Provenance, name: &str) -> Result<(), AppError> {
+/// Checks the backup `name` once it has been chosen for good. Fails if quorate has chosen one side of a split, or if
+/// `latest` has selected data that a restore has discarded.
+pub fn check_choice(intent: RestoreIntent, provenance: &Provenance, name: &str) -> Result<(), AppError> {
+    if let Some(dispute) = &provenance.disputed
+        && !provenance.is_named_exactly
+        && intent.stops_at(RestoreObstacle::UncertainData)
+    {
+        return Err(dispute.clone().into());
+    }
+
     let Some(discarded) = &provenance.discarded else { return Ok(()) };
     if !intent.stops_at(RestoreObstacle::DiscardedData) {
         return Ok(());

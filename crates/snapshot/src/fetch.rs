@@ -214,6 +214,7 @@ impl SnapshotLocator {
                 standing.newer_command = beside.standing.newer_command;
             }
             standing.discarded = standing.discarded.take().or(beside.standing.discarded);
+            standing.doubt = standing.doubt.take().or(beside.standing.doubt);
 
             let lists = provenance.newest_members.take().into_iter().chain(beside.newest_members);
             provenance.newest_members = lists.max_by_key(|list| list.time);
@@ -504,6 +505,7 @@ impl ResolvedBackup {
                 return Provenance {
                     contested: if is_newest { reader.catalog.rollback_question(point) } else { None },
                     uncertain: reader.uncertainty(point, &self.named).map(|error| ErrorReport::of(&error)),
+                    disputed: reader.catalog.dispute_of_point(point),
                     is_past_end: reader.is_past_end,
                     ..Provenance::of_point(&reader.catalog, point.clone(), named)
                 };

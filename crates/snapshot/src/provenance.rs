@@ -15,6 +15,7 @@ use quorate_plan::snapshot_name::{self, NamePrefix};
 use quorate_plan::snapshot_select;
 
 use crate::catalog::describe::NamedAs;
+use crate::catalog::disputed::DisputedData;
 use crate::catalog::{Catalog, LaterSeals};
 use crate::doubt;
 use crate::list::listed_from;
@@ -35,6 +36,10 @@ pub struct Provenance {
     /// Set if later revisions may also have been written before the time that the operator has named, or if only
     /// doubtful backups have the newest writes.
     pub uncertain: Option<ErrorReport>,
+    /// Set if the data is from one side of a split that nothing has settled.
+    pub disputed: Option<DisputedData>,
+    /// True if the operator has given a snapshot's path, URL or full name, so that quorate has chosen nothing.
+    pub is_named_exactly: bool,
     /// Set if `latest` or `@latest` has selected the data of an external etcd that had lost writes.
     pub contested: Option<ErrorReport>,
     /// Says how to give up the other histories, if the data is from one of several.
@@ -261,7 +266,11 @@ impl Provenance {
     pub fn of_snapshot(catalog: &Catalog, manifest: Option<&Manifest>, named: &str) -> Self {
         let is_url = named.starts_with("s3://");
         let folder = named.rfind('/').filter(|_| is_url).map_or("", |slash| &named[..=slash]);
-        Self::of_snapshot_in(catalog, manifest, snapshot_select::is_latest(named), folder)
+        let found = Self::of_snapshot_in(catalog, manifest, snapshot_select::is_latest(named), folder);
+
+        let word = &named[folder.len()..];
+        let has_name = |manifest: &Manifest| word == manifest.name || word == snapshot_name::stem(&manifest.name);
+        Self { is_named_exactly: word.contains('/') || manifest.is_some_and(has_name), ..found }
     }
 
     /// Like [`Self::of_snapshot`]. `folder` is what `catalog` lists, unless that is the usual stores.
@@ -280,7 +289,9 @@ impl Provenance {
         let mut found = point.map(|point| Self::of_point(catalog, point, named)).unwrap_or_default();
 
         doubt::flag(&catalog.facts.marks, &mut listed);
-        found.standing.doubt = listed.manifest.as_ref().and_then(doubt::warning);
+        found.disputed = catalog.dispute_of_snapshot(&listed);
+        let dispute = found.disputed.as_ref().map(ToString::to_string);
+        found.standing.doubt = listed.manifest.as_ref().and_then(doubt::warning).or(dispute);
         Self { manifest: Some(Box::new(manifest.clone())), ..found }
     }
 

@@ -517,7 +517,7 @@ impl SnapshotContext {
         if request.refuses_discarded {
             let intent = backup_plan::intent(RestoreEntrance::Restore, named, self.accepted);
             let (resolved, provenance) = backup_plan::resolve(locator, named, intent, flush).await?;
-            backup_plan::check_not_discarded(intent, &provenance, &resolved.name())?;
+            backup_plan::check_choice(intent, &provenance, &resolved.name())?;
             return Ok((resolved, provenance));
         }
 
@@ -538,11 +538,19 @@ impl SnapshotContext {
         if request.requires_newest {
             resolved.require_newest()?;
         }
-        if request.refuses_uncertain && resolved.snapshot().is_none() {
-            resolved.provenance(locator).await.refuse_uncertain()?;
+
+        // The replay of a moment has its own warning about disputed data.
+        let mut notes = Vec::new();
+        if request.refuses_uncertain {
+            let provenance = resolved.provenance(locator).await;
+            match resolved.snapshot() {
+                None => provenance.refuse_uncertain()?,
+                Some(_) => notes.extend(provenance.disputed.map(|dispute| dispute.to_string())),
+            }
         }
+
         let host_files = resolved.host_files.clone();
-        Ok((resolved, Provenance { host_files, ..Provenance::default() }))
+        Ok((resolved, Provenance { notes, host_files, ..Provenance::default() }))
     }
 
     /// Collects the facts for the warnings about `backup`, which is open as `file`.

@@ -36,7 +36,7 @@ mod tolerance;
 mod upgrade;
 mod upkeep;
 mod waits;
-mod witnesses;
+pub mod witnesses;
 pub mod wrong_data;
 
 use std::time::Duration;

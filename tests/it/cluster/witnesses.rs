@@ -21,7 +21,7 @@ const SHORT_LOG: &str = "--etcd-arg=snapshot-count=100";
 
 /// Writes more than the 5,000 entries that etcd keeps after a Raft snapshot, so that a member which has missed them has
 /// to copy the leader's database.
-fn outrun_log(node: &Node) {
+pub fn outrun_log(node: &Node) {
     let written = node.access().ask(async |client| {
         for _ in 0..110 {
             let puts = (0..50).map(|_| async { client.clone().put("/app/other", "1", None).await.map(drop) });
@@ -36,7 +36,7 @@ fn compact(node: &Node) {
     node.etcdctl(&["compaction", "--physical", &revision(node).to_string()]);
 }
 
-fn lead(cluster: &Cluster, index: usize) {
+pub fn lead(cluster: &Cluster, index: usize) {
     let node = &cluster[index];
     eventually("the move", || (node.quorate(&["member", "move-leader", &node.name]).code == Some(0)).then_some(()));
 }
@@ -168,6 +168,61 @@ fn returning_copy_of_a_damaged_leader_convicts_nobody() {
 #[test]
 fn replaced_copy_of_a_damaged_leader_convicts_nobody() {
     check_copy_of_damaged_leader(true);
+}
+
+/// A restore ends a split without showing which side was wrong, so no later command may choose a side silently.
+#[test]
+fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
+    let mut cluster = three_servers("", &[]);
+    put(&cluster[0], "/app/password", GOOD);
+    let before = save(&cluster[0], "before");
+
+    cluster[1].stop();
+    lead(&cluster, 2);
+    change_value(&cluster[2], GOOD, EVIL);
+    crate::kit::delete_dir(cluster[1].etcd_dir());
+    cluster[1].start();
+    cluster.all(|node| node.hint(ErrorCode::CopiesDiffer, "members-differ"));
+
+    let wrong = &cluster[2];
+    let damaged = save(wrong, "damaged");
+    let cluster_id = wrong.status_json()["snapshots"]["agreement"]["split"]["cluster_id"].take();
+    let moment = format!("@{}:{}-1", put(wrong, "/app/other", "1"), cluster_id.as_str().unwrap());
+    let plan = |source: &[&str]| wrong.quorate(&[&["restore", "--dry-run"], source].concat());
+    plan(&["latest"]).fails(ErrorCode::CopiesDiffer, &["node1", "--accept-loss"]);
+    plan(&[&moment]).fails(ErrorCode::CopiesDiffer, &["node1"]);
+
+    cluster[2].stop();
+    let reset = cluster[2].run_server_with(&["--cluster-reset", "--force", "--dry-run"]);
+    assert!(format!("{}{}", reset.succeeds(), reset.err).contains("may be wrong"), "{reset:#?}");
+    cluster[2].start_ready();
+
+    let wrong = &cluster[2];
+    let plan = |source: &[&str]| wrong.quorate(&[&["restore", "--dry-run"], source].concat());
+    cluster.all(|node| wait_for_voters(node, 3));
+    cluster[0].quorate(&["restore", &before, "--yes"]).succeeds();
+    cluster.all(|node| node.wait_resolved(ErrorCode::CopiesDiffer));
+    assert_eq!(served_value(wrong, "/app/password").as_deref(), Some(GOOD));
+
+    plan(&["damaged"]).fails(ErrorCode::CopiesDiffer, &[]);
+    cluster[0].quorate(&["restore", "damaged", "--dry-run"]).fails(ErrorCode::CopiesDiffer, &[]);
+    plan(&[&moment]).fails(ErrorCode::CopiesDiffer, &[]);
+    let export = wrong.dir.path().join("export.db").display().to_string();
+    for ran in [
+        plan(&[&damaged]),
+        plan(&[&moment, "--accept-loss"]),
+        wrong.quorate(&["etcd-snapshot", "export", &moment, &export]),
+        wrong.quorate(&["etcd-snapshot", "copy-back", &damaged, "--prefix", "/app/", "--dry-run"]),
+    ] {
+        ran.succeeds();
+        let printed = format!("{} {}", ran.out, ran.err).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(printed.contains("may be wrong"), "{ran:#?}");
+    }
+
+    // The new cluster's backups are not affected.
+    save(wrong, "later");
+    plan(&["latest"]).succeeds();
+    cluster.stop();
 }
 
 #[test]

@@ -45,6 +45,7 @@ struct Tree {
     /// A write is added before it is sent, because it may take effect without a response.
     parents: BTreeMap<WriteId, WriteId>,
     acknowledged: BTreeMap<WriteId, Acknowledgement>,
+    has_met_corrupt_alarm: bool,
 }
 
 pub struct Ledger {
@@ -84,7 +85,12 @@ async fn write_until_failure(client: &mut Client, tree: &Mutex<Tree>, is_over: &
             (key, None) => TxnOp::delete(key, None),
         };
         let txn = Txn::new().when([is_parent]).and_then([TxnOp::put(HEAD, id.to_string(), None), change]);
-        let done = client.txn(txn).await.ok()?;
+        let done = client.txn(txn).await;
+        if done.as_ref().is_err_and(|error| error.to_string().contains("corrupt cluster")) {
+            tree.lock().unwrap().has_met_corrupt_alarm = true;
+        }
+
+        let done = done.ok()?;
         let header = done.header().filter(|_| done.succeeded())?;
         let (cluster_id, revision) = (format!("{:x}", header.cluster_id()), header.revision());
         tree.lock().unwrap().acknowledged.insert(id, Acknowledgement { cluster_id, revision });
@@ -131,6 +137,10 @@ impl Ledger {
 
     pub fn acknowledged(&self) -> BTreeMap<WriteId, Acknowledgement> {
         self.tree.lock().unwrap().acknowledged.clone()
+    }
+
+    pub fn has_met_corrupt_alarm(&self) -> bool {
+        self.tree.lock().unwrap().has_met_corrupt_alarm
     }
 
     /// Waits for a write that is sent after this call, and returns it.

@@ -18,6 +18,7 @@ mod spare;
 mod steps;
 mod world;
 mod wrong_data;
+mod wrong_leader;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Instant;
@@ -210,6 +211,12 @@ mod soak {
             change-value leader, backup-damaged, replaced compaction, wipe 123, recover";
         damage_in_overwritten_history_is_found: "frequent-hashes | backup, change-value leader, backup-damaged, \
             replaced overwrite, wipe 123, recover";
+        damage_is_repaired_while_one_of_five_is_down: "five frequent-hashes | backup, change-value 3, stop 5, \
+            backup-damaged, replaced overwrite, recover";
+        returning_server_copies_a_wrong_leader: "frequent-hashes | backup, copy-wrong-leader down, remove-wrong-side, \
+            recover, protected, wipe 123, recover";
+        replacement_copies_a_wrong_leader: "snapshots frequent-hashes | backup, copy-wrong-leader replaced, \
+            remove-wrong-side, recover, backup, wipe 123, recover";
         clone_writes_to_the_bucket: "sqlite | image 1, clone-image, wipe 1, recover";
         moves_of_a_cluster_ask_nothing: "new-hardware 123, copy-into-place 123, copy-into-place 1, \
             copy-into-place 2, copy-into-place 3, new-hardware 12, protected, wipe 123, recover, unasked";

@@ -79,6 +79,8 @@ impl World {
             "change-value" => self.change_value(words.get(1).copied()),
             "backup-damaged" => self.back_up_damaged_member(),
             "replaced" => self.wait_until_replaced(words.get(1).copied()),
+            "copy-wrong-leader" => self.copy_wrong_leader(words[1] == "replaced"),
+            "remove-wrong-side" => self.remove_wrong_side(),
             "heal" => self.heal(),
             "spare" => self.spare(nodes[0]),
             "careless" => self.recover_carelessly(words[1], words[2]),

@@ -113,7 +113,7 @@ impl World {
                 .with(|node| node.arg(&format!("--token={TOKEN}"))),
             None if has("network") => Cluster::independent_in_network(&etcd, 3)?.with_founders(),
             None if has("init") => Cluster::joining(&etcd, 3),
-            None => Cluster::founding(&etcd, 3),
+            None => Cluster::founding(&etcd, if has("five") { 5 } else { 3 }),
         };
         // The bucket cannot be reached from a network namespace.
         let mut config = if has("network") { String::new() } else { store.config_without("timeout") };
@@ -260,8 +260,10 @@ impl World {
         Some(ran)
     }
 
-    /// Asserts that no server has ever accused a member that the test has not damaged.
+    /// Asserts that no server has ever accused a member that the test has not damaged, and that etcd has never
+    /// rejected a write because of its CORRUPT alarm.
     pub fn check_accusations(&self) {
+        assert!(!self.ledger.has_met_corrupt_alarm(), "the cluster has rejected a write as corrupt");
         for node in self.cluster.nodes() {
             let log = node.log();
             let lines = self.oracle.false_accusations(&log);

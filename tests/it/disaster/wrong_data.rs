@@ -1,4 +1,4 @@
-//! The steps in which one member of three has wrong data, which must never reach a restore once it has been detected.
+//! The steps in which one member has wrong data, which must never reach a restore once it has been detected.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ const EXPECTED_REFUSALS: [ErrorCode; 5] = [
     ErrorCode::SnapshotKeyMissing,
 ];
 
-fn member_id(node: &Node) -> u64 {
+pub fn member_id(node: &Node) -> u64 {
     u64::from_str_radix(&node.member_id(), 16).unwrap()
 }
 
@@ -137,10 +137,10 @@ impl World {
         let early_bucket = self.copy_bucket();
 
         self.cluster[node].wait_ready();
-        self.wait_for_three_voters();
-        for (index, id) in self.cluster.all(member_id).into_iter().enumerate() {
-            let is_replaced = id != damaged.member_ids[index];
-            assert_eq!(is_replaced, index == node, "whether {} has a new member ID", self.cluster[index].name);
+        self.wait_for_voters();
+        for (index, server) in self.cluster.nodes().iter().enumerate().filter(|(_, server)| server.is_started()) {
+            let is_replaced = member_id(server) != damaged.member_ids[index];
+            assert_eq!(is_replaced, index == node, "whether {} has a new member ID", server.name);
         }
         self.ledger.avoid(None);
 
@@ -168,8 +168,8 @@ impl World {
     fn choose_victim(&self, victim: Option<&str>) -> DamagedMember {
         let nodes = self.cluster.nodes();
         assert!(self.damaged.is_none(), "only one member may have wrong data at a time");
-        assert!(self.database.is_none() && nodes.len() == 3, "wrong data needs three etcd members");
-        self.wait_for_three_voters();
+        assert!(self.database.is_none() && nodes.len() >= 3, "wrong data needs three etcd members");
+        self.wait_for_voters();
         wait_for_witnesses(&self.cluster);
 
         let leader = self.leader();
@@ -200,8 +200,11 @@ impl World {
         }
     }
 
-    fn wait_for_three_voters(&self) {
-        eventually("three voters", || self.cluster.nodes().iter().all(|node| node.sees_voters(3)).then_some(()));
+    /// Waits until every running server sees all servers as voters.
+    pub fn wait_for_voters(&self) {
+        let nodes = self.cluster.nodes();
+        let sees_all = |node: &Node| !node.is_started() || node.sees_voters(nodes.len());
+        eventually("all voters", || nodes.iter().all(sees_all).then_some(()));
     }
 
     fn leader(&self) -> usize {

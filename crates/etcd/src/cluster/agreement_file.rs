@@ -2,7 +2,7 @@
 //! whether that member is a copy, and which members have had wrong data.
 //!
 //! If the file is lost, the server learns the marks again from its backups and from the other servers. It would then
-//! doubt more of its own backups than necessary, but never fewer.
+//! doubt more of its own backups than necessary, but never fewer. If the file is unreadable, the member counts as a copy.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{self, PRIVATE_FILE_MODE, WriteError};
 use quorate_base::host;
-use quorate_base::text::json_file;
+use quorate_base::text::{escape_control, json_file};
 use quorate_plan::agreement::DataDifference;
 use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
 use quorate_plan::data_split::DataSplit;
@@ -72,11 +72,13 @@ fn path(data: &DataDir) -> PathBuf {
     data.server().join("agreement.json")
 }
 
-/// Returns what the server remembers, which is nothing if the file is missing or unreadable. This blocks.
+/// Returns what the server remembers, which is nothing if the file is missing. This blocks.
 #[must_use]
 pub fn load(data: &DataDir) -> AgreementRecord {
-    let file: Option<AgreementFile> = host::read_versioned(&path(data), FORMAT_VERSION).ok().flatten();
-    file.map(|file| file.record).unwrap_or_default()
+    match host::read_versioned::<AgreementFile>(&path(data), FORMAT_VERSION) {
+        Ok(file) => file.map(|file| file.record).unwrap_or_default(),
+        Err(_) => AgreementRecord { copy: Some(CopyRecord::default()), ..AgreementRecord::default() },
+    }
 }
 
 /// Writes the record that `current` returns once no other write is in progress. This blocks.
@@ -90,4 +92,33 @@ pub fn save(data: &DataDir, current: impl FnOnce() -> AgreementRecord) -> Result
 #[must_use]
 pub fn difference_of(data: &DataDir, record: &ClusterRecord) -> Option<DataDifference> {
     doubt::difference_of(&load(data).marks, &record.cluster_id, &record.member_id)
+}
+
+/// Returns a warning if the member in `record` is on one side of a split that nothing has settled. This blocks.
+#[must_use]
+pub fn split_warning(data: &DataDir, record: &ClusterRecord) -> Option<String> {
+    let known = load(data);
+    let disputed = known.split?.disputed_members(0, &known.marks);
+    let own = disputed.iter().find(|one| one.mark.is_about(&record.cluster_id, &record.member_id))?;
+    Some(escape_control(&format!(
+        "this server's data may be wrong, because it differed from the data of {}, and no quorum has shown which was \
+         right",
+        own.opponents.join(" and ")
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_file_makes_the_member_a_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::new(dir.path());
+        std::fs::create_dir(data.server()).unwrap();
+        assert_eq!(load(&data).copy, None);
+
+        std::fs::write(path(&data), "{").unwrap();
+        assert_eq!(load(&data).copy, Some(CopyRecord::default()));
+    }
 }

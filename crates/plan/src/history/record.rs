@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::authenticity::SignatureState;
+use crate::data_split::{DataSplit, RENEWAL_PERIOD_MS};
 use crate::doubt::DoubtMark;
 
 /// How old a claim must be before it allows pruning a timeline that this server never belonged to. It gives a cluster
@@ -28,7 +29,7 @@ pub enum RecordReason {
     Outlived,
     /// An operator has given up another timeline in favour of this timeline, or has confirmed a move.
     Abandoned,
-    /// The record only carries a server's settings or a mark, and says nothing about the history.
+    /// The record only carries a server's settings, a mark or a split, and says nothing about the history.
     Configured,
     /// A server has left another timeline for this timeline, for example after an undo or a rejoin. A reason from a
     /// newer version of quorate is read as this reason.
@@ -87,6 +88,9 @@ pub struct TimelineRecord {
     /// Set if a member was found to have wrong data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub doubtful: Option<DoubtMark>,
+    /// Set if the members had different data at the time of this record, and no quorum showed which were wrong.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disputed: Option<DataSplit>,
 }
 
 /// When a server first served its data on its present machine.
@@ -137,6 +141,7 @@ impl TimelineRecord {
             machine: None,
             confirms: Vec::new(),
             doubtful: None,
+            disputed: None,
         }
     }
 
@@ -147,6 +152,15 @@ impl TimelineRecord {
         let timeline = Timeline::first(&mark.cluster_id);
         let record = Self::new(timeline, RecordReason::Configured, &mark.found_by, mark.found_ms);
         Self { doubtful: Some(mark.clone()), ..record }
+    }
+
+    /// Returns the record that says that `split` is open at `now_ms`. It only changes once in each renewal period. It
+    /// names no server, because earlier versions would take it for that server's settings.
+    #[must_use]
+    pub fn of_split(split: &DataSplit, now_ms: u64) -> Self {
+        let timeline = Timeline::first(&split.cluster_id);
+        let record = Self::new(timeline, RecordReason::Configured, "", now_ms - now_ms % RENEWAL_PERIOD_MS);
+        Self { disputed: Some(split.clone()), ..record }
     }
 
     /// Adds that the timeline has left the timeline of `shared`, which is the last point that both are known to have.

@@ -53,8 +53,8 @@ pub enum RestoreObstacle {
     ClusterStillWrites,
     /// An earlier restore has discarded the data in the newest snapshot.
     DiscardedData,
-    /// The requested time may select outdated data.
-    UncertainTime,
+    /// The backup that quorate has selected may have outdated or wrong data.
+    UncertainData,
     /// Another server has changes from before the requested time that this server's archive lacks.
     ArchiveEndsEarly,
 }
@@ -85,7 +85,7 @@ impl RestoreIntent {
         match obstacle {
             RestoreObstacle::ResetFlag => entrance == ServerFlag,
             _ if accepted == RestoreOverride::Force => false,
-            RestoreObstacle::UncertainTime => is_strict,
+            RestoreObstacle::UncertainData => is_strict,
             _ if entrance == Rehearsal => false,
             RestoreObstacle::ArchiveEndsEarly | RestoreObstacle::ClusterStillWrites => is_strict,
             RestoreObstacle::NewerData => is_strict && self.wants_newest(),
@@ -176,7 +176,7 @@ mod tests {
 
     fn stops(intent: RestoreIntent) -> String {
         let all =
-            [ResetFlag, NewerData, SurvivingServer, SecondCluster, DiscardedData, UncertainTime, ArchiveEndsEarly];
+            [ResetFlag, NewerData, SurvivingServer, SecondCluster, DiscardedData, UncertainData, ArchiveEndsEarly];
         all.into_iter().map(|obstacle| if intent.stops_at(obstacle) { 'x' } else { '.' }).collect()
     }
 

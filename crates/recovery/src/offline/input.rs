@@ -81,7 +81,7 @@ impl RestoredBackup {
             backup_plan::check_not_folder(named, &resolved)?;
             provenance.discarded =
                 provenance.discarded.take().or(discarded_without_record(&config.data(), &provenance));
-            backup_plan::check_not_discarded(options.intent, &provenance, &resolved.name())?;
+            backup_plan::check_choice(options.intent, &provenance, &resolved.name())?;
             Ok(Self { resolved, provenance })
         };
         tokio::select! {

@@ -29,7 +29,7 @@ use quorate_base::log_failure;
 use quorate_base::random::{cluster_token, random_hex};
 use quorate_config::{Config, Datastore};
 use quorate_etcd::binary;
-use quorate_etcd::cluster::last_refusal;
+use quorate_etcd::cluster::{agreement_file, last_refusal, record_file};
 use quorate_etcd::data_state::data_state;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_plan::recovered::guards_first_start;
@@ -267,6 +267,10 @@ async fn recover_this_server(
         first_notes.extend(late_writes.finish(flag_to_ignore_late_writes(options), control).await?);
     }
 
+    // The record is read first, because a reset replaces it.
+    let record = record_file::load(data).ok().flatten().filter(|_| kind == OperationKind::Reset);
+    let disputed = record.and_then(|record| agreement_file::split_warning(data, &record));
+
     // Unless this is an undo, the dry run and the real run both start with `RecoveryOperation::check`.
     let mut report = if options.dry_run {
         Box::pin(source.dry_run(&mut operation, kind)).await?
@@ -292,6 +296,7 @@ async fn recover_this_server(
     report.loss = report.loss.map(|loss| loss.uncounted_if(is_partial));
 
     report.prepend_notes(first_notes);
+    report.prepend_notes(disputed.map(|warning| NoteKind::DoubtfulBackup.note(warning)));
     if kind == OperationKind::Reset {
         // The backups have no timeline for recovered data that has never been served, so they cannot be compared.
         if let Some((kept, _)) = report.revision.filter(|_| !was_recovered) {

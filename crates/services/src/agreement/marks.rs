@@ -143,7 +143,8 @@ pub(super) async fn mark(
     add(context, vec![new_mark(context, voters, member, difference)]).await;
 }
 
-fn new_mark(
+/// Returns the mark for `member`, without adding it.
+pub(super) fn new_mark(
     context: &ServerContext,
     voters: &[ListedMember],
     member: &ListedMember,

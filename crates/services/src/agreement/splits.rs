@@ -1,5 +1,6 @@
 //! Records a difference between members that no quorum of witnesses can settle, until the operator has chosen a side.
-//! The servers pass it on in their status, and `snapshots::split_holds` keeps the snapshots that the choice needs.
+//! The servers pass it on in their status. `snapshots::doubts` stores it beside the backups, and
+//! `snapshots::split_holds` keeps the snapshots that the choice needs.
 
 use quorate_base::clock;
 use quorate_etcd::client::MemberHealth;
@@ -7,6 +8,8 @@ use quorate_plan::agreement::{DataDifference, Verdict};
 use quorate_plan::data_split::DataSplit;
 use quorate_plan::membership::ListedMember;
 
+use crate::agreement::marks;
+use crate::agreement::revisions::voters_of;
 use crate::context::ServerContext;
 
 /// Returns what is left of `split` among the members that are still present and unmarked.
@@ -46,11 +49,18 @@ async fn add(context: &ServerContext, facts: &MemberHealth, found: Vec<DataSplit
 
 /// Records the split that `verdict` shows, if it shows one.
 pub(super) async fn note(context: &ServerContext, facts: &MemberHealth, verdict: &Verdict, difference: DataDifference) {
-    if let Verdict::Split(sides) = verdict {
-        let cluster_id = facts.cluster_id.clone();
-        let found_ms = clock::unix_millis(clock::now());
-        add(context, facts, vec![DataSplit { cluster_id, sides: sides.clone(), difference, found_ms }]).await;
-    }
+    let Verdict::Split(sides) = verdict else { return };
+
+    let voters = voters_of(facts);
+    let involved = voters.iter().filter(|voter| sides.iter().flatten().any(|id| *id == voter.id));
+    let split = DataSplit {
+        cluster_id: facts.cluster_id.clone(),
+        sides: sides.clone(),
+        difference,
+        found_ms: clock::unix_millis(clock::now()),
+        suspects: involved.map(|member| marks::new_mark(context, &voters, member, difference)).collect(),
+    };
+    add(context, facts, vec![split]).await;
 }
 
 /// Takes over the splits that the other servers have reported, and drops a split that has ended.

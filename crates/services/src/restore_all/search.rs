@@ -208,7 +208,7 @@ pub(super) async fn find(
             return Err(failure.into());
         }
         let found = here?;
-        backup_plan::check_not_discarded(intent, &provenance, &found.name)?;
+        backup_plan::check_choice(intent, &provenance, &found.name)?;
         return Ok(SearchResult { found, notes, relies_on_signature: false, provenance });
     }
 
@@ -234,7 +234,7 @@ pub(super) async fn find(
         provenance
     };
 
-    backup_plan::check_not_discarded(intent, &provenance, &found.name)?;
+    backup_plan::check_choice(intent, &provenance, &found.name)?;
     let relies_on_signature = choice.is_enforced && choice.ignored[chosen].is_none();
     Ok(SearchResult { found, notes, relies_on_signature, provenance })
 }

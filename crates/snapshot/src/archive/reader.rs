@@ -49,6 +49,15 @@ pub(super) struct TimedRevision {
     pub digest: RevisionDigest,
 }
 
+/// The warnings about who has written some files of the archive.
+#[derive(Debug, Default)]
+pub(super) struct OriginNotes {
+    /// Names a file that no signature vouches for.
+    pub unsigned: Option<String>,
+    /// Names a server whose data may have been wrong.
+    pub disputed: Option<String>,
+}
+
 /// The archive in the snapshot directory and in the bucket.
 #[derive(Debug)]
 pub struct ArchiveReader {
@@ -57,8 +66,8 @@ pub struct ArchiveReader {
     pub(super) unusable: Vec<String>,
     /// True if one of those files is known to be damaged.
     has_damage: bool,
-    /// Names a file that has been read although no signature vouches for it.
-    signature_note: Option<String>,
+    /// The warnings about the files that have been read.
+    origin: OriginNotes,
     /// Says why the time that was last resolved may have later changes than its revision.
     pub doubt: Option<String>,
     /// True if the time that was last resolved is after the end of its timeline's archive.
@@ -88,7 +97,7 @@ impl ArchiveReader {
             catalog,
             unusable: Vec::new(),
             has_damage: false,
-            signature_note: None,
+            origin: OriginNotes::default(),
             doubt: None,
             is_past_end: false,
             timed: None,
@@ -103,13 +112,15 @@ impl ArchiveReader {
             format!("only the local archive is used, because the bucket cannot be searched: {}", failure.message)
         });
         let avoided = self.unusable.iter().map(|file| format!("{file}, so it was not used"));
-        let own = self.signature_note.iter().chain(&self.notes).chain(&self.doubt).cloned();
+        let OriginNotes { unsigned, disputed } = &self.origin;
+        let own = unsigned.iter().chain(disputed).chain(&self.notes).chain(&self.doubt).cloned();
         unseen.chain(describe_ignored(self.ignored())).chain(own).chain(avoided).collect()
     }
 
-    /// Adds a note about the signatures of the files that have been read, unless there is one already.
-    pub(super) fn add_signature_note(&mut self, note: Option<String>) {
-        self.signature_note = self.signature_note.take().or(note);
+    /// Adds the notes about files that have been read. Only the first note of each kind is kept.
+    pub(super) fn add_origin_notes(&mut self, notes: OriginNotes) {
+        self.origin.unsigned = self.origin.unsigned.take().or(notes.unsigned);
+        self.origin.disputed = self.origin.disputed.take().or(notes.disputed);
     }
 
     /// Returns the files of all clusters, as far as they have been listed.

@@ -26,7 +26,7 @@ use crate::archive::attempt_error::AttemptError;
 use crate::archive::describe::zoned_time;
 use crate::archive::downloads::SegmentDownloads;
 use crate::archive::protect::SegmentOpenError;
-use crate::archive::reader::ArchiveReader;
+use crate::archive::reader::{ArchiveReader, OriginNotes};
 use crate::archive::replay::{DEFAULT_LEASE_TTL, ReplayFacts, check_space};
 use crate::archive::segment::RevisionTime;
 use crate::file::SnapshotFile;
@@ -128,8 +128,8 @@ impl ArchiveReader {
                 };
 
                 match self.attempt(&base, point, options, &mut downloads, progress).await {
-                    Ok((mut replayed, unsigned)) => {
-                        self.add_signature_note(unsigned);
+                    Ok((mut replayed, origin)) => {
+                        self.add_origin_notes(origin);
                         replayed.notes.extend(self.notes());
                         return Ok(replayed);
                     }
@@ -238,12 +238,15 @@ impl ArchiveReader {
             // An open file outlives its name, so a walk only ever keeps one download. If the removal fails, as it can
             // on NFS, the caller still removes the whole directory later.
             let _ = durable::remove_dir_all(&options.dir.join(INPUT_DIR));
-            Ok((file, self.unsigned_note(Some((base, &found.manifest)), &[]).or(found.replaced_note(base, &sha256))))
+
+            let mut origin = self.origin_notes(Some((base, &found.manifest)), &[]);
+            origin.unsigned = origin.unsigned.or(found.replaced_note(base, &sha256));
+            Ok((file, origin))
         };
 
         match open.await {
-            Ok((file, unsigned)) => {
-                self.add_signature_note(unsigned);
+            Ok((file, origin)) => {
+                self.add_origin_notes(origin);
                 Ok(Some(file))
             }
             Err(AttemptError::Base(failure)) => {
@@ -263,7 +266,7 @@ impl ArchiveReader {
         options: &ReplayOptions,
         downloads: &mut SegmentDownloads,
         progress: &mut StepProgress<'_>,
-    ) -> Result<(ReplayedSnapshot, Option<String>), AttemptError> {
+    ) -> Result<(ReplayedSnapshot, OriginNotes), AttemptError> {
         let cover = self.index().cover(&point.timeline, base.revision + 1, point.revision);
         if !cover.missing.is_empty() {
             return Err(self.unreachable(&point.to_string(), point).into());
@@ -297,7 +300,7 @@ impl ArchiveReader {
         let segments = segments?;
 
         let total = found.manifest.database_size + cover.iter().map(|one| one.size).sum::<u64>();
-        let unsigned = self.unsigned_note(Some((base, &found.manifest)), &cover);
+        let mut origin = self.origin_notes(Some((base, &found.manifest)), &cover);
 
         // A search by time has already read this revision. The replay must arrive at the same digest, or the time
         // would belong to other data.
@@ -343,7 +346,7 @@ impl ArchiveReader {
         let _ = durable::remove_dir_all(&inputs);
 
         // Only the replay has hashed the base, so a file that differs from its manifest is noticed this late.
-        let unsigned = found.replaced_note(base, &base_sha256).or(unsigned);
+        origin.unsigned = found.replaced_note(base, &base_sha256).or(origin.unsigned);
 
         // The replay has no time for a revision that the base already contains, so the archive is asked for it.
         facts.time = timed.map(|timed| timed.time).or(facts.time);
@@ -365,7 +368,7 @@ impl ArchiveReader {
         let users = self.users_note(&open.verified, base);
         let notes = users.into_iter().chain(leases_note(facts)).collect();
 
-        Ok((ReplayedSnapshot { path, open, manifest, point: point.clone(), copy, summary, notes }, unsigned))
+        Ok((ReplayedSnapshot { path, open, manifest, point: point.clone(), copy, summary, notes }, origin))
     }
 
     /// Returns a note if the users and roles of the moment may differ from those in `base`, which it was replayed from.
@@ -383,12 +386,17 @@ impl ArchiveReader {
         Some(format!("{as_of}. {what} before {}, and this data lacks that change", zoned_time(next.created_ms)))
     }
 
-    /// Returns a note for the files that no signature vouches for.
-    pub(super) fn unsigned_note(
+    pub(super) fn origin_notes(
         &self,
         base: Option<(&BaseSnapshot, &Manifest)>,
         cover: &[StoredSegment],
-    ) -> Option<String> {
+    ) -> OriginNotes {
+        let dispute = self.catalog.dispute_of_files(base.map(|(base, _)| base), cover);
+        OriginNotes { unsigned: self.unsigned_note(base, cover), disputed: dispute.map(|dispute| dispute.to_string()) }
+    }
+
+    /// Returns a note for the files that no signature vouches for.
+    fn unsigned_note(&self, base: Option<(&BaseSnapshot, &Manifest)>, cover: &[StoredSegment]) -> Option<String> {
         if self.catalog.keys.token.is_none() {
             let is_protected = base.is_some_and(|(base, manifest)| manifest.signature.is_some() || base.is_encrypted);
             return is_protected.then(|| "cannot confirm who wrote the archive, because no token was given".to_owned());

@@ -326,7 +326,7 @@ impl<'a> HistoryWalk<'a> {
         let last = self.position.revision;
         self.latest_ms = segment.revision(first).map_or(self.latest_ms, |oldest| oldest.time.ms);
         (self.position.revision, self.digest) = (first - 1, segment.digest(first - 1));
-        self.reader.add_signature_note(self.reader.unsigned_note(None, std::slice::from_ref(stored)));
+        self.reader.add_origin_notes(self.reader.origin_notes(None, std::slice::from_ref(stored)));
         self.bytes_read += stored.size;
         if let Some(access) = &mut self.access {
             (access.progress)(self.bytes_read, 0);

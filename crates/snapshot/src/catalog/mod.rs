@@ -14,7 +14,7 @@
 //! | Tell two writers on one timeline apart | `branches` |
 //! | Account for a move to other machines | `moves` |
 //! | Find the writes that an external etcd has lost | `rollback` |
-//! | Account for the backups of a member that had wrong data | `doubtful` |
+//! | Account for the backups of a member that had wrong data, or may have had | `doubtful`, `disputed` |
 //! | Account for the damaged files in the bucket | `damaged` |
 //! | Describe an answer, and what it has passed over | `describe`, `origin` |
 //! | Find what a new machine would restore from the bucket | `safe_point` |
@@ -24,6 +24,7 @@ mod branches;
 mod conflict;
 mod damaged;
 pub mod describe;
+pub mod disputed;
 mod doubtful;
 mod moves;
 mod origin;

@@ -1,0 +1,81 @@
+//! Finds the backups from a period in which the members had different data, and no quorum has shown which were wrong.
+//!
+//! Such a backup may be the only right one, so it is listed and retained as usual. It is only never restored without a
+//! warning, and never chosen for a restore unless the operator accepts that.
+
+use quorate_base::error::diagnostic;
+use quorate_base::text::escape_control;
+use quorate_plan::archive::index::{BaseSnapshot, StoredSegment};
+use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
+use quorate_plan::data_split::DisputedMember;
+use quorate_plan::doubt::DoubtMark;
+use quorate_plan::history::newest::RestorablePoint;
+
+use crate::catalog::Catalog;
+use crate::doubt;
+use crate::list::ListedSnapshot;
+
+/// Says why the data in a backup may be wrong.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(
+    "the data may be wrong, because it is from {node} while its data differed from the data of {opponents}, and no \
+     quorum has shown which was right"
+)]
+pub struct DisputedData {
+    node: String,
+    opponents: String,
+}
+
+diagnostic!(DisputedData => CopiesDiffer(
+    "compare the snapshots of the sides, or earlier snapshots, with `quorate etcd-snapshot diff`, and restore the right \
+     snapshot by its full name. To use this data anyway, pass --accept-loss to `quorate restore`"
+));
+
+impl Catalog {
+    /// Returns the dispute about the first member for whose mark `covers` is true.
+    fn dispute(&self, covers: impl Fn(&DoubtMark) -> bool) -> Option<DisputedData> {
+        let records = self.settings_records.iter().map(|known| &known.record);
+        let splits = records.filter_map(|record| Some((record.disputed.as_ref()?, record.time_ms)));
+        let mut members = splits.flat_map(|(split, stored_ms)| split.disputed_members(stored_ms, &self.facts.marks));
+
+        let DisputedMember { mark, opponents } = members.find(|member| covers(&member.mark))?;
+        Some(DisputedData { node: escape_control(&mark.node), opponents: escape_control(&opponents.join(" and ")) })
+    }
+
+    pub(crate) fn dispute_of_snapshot(&self, listed: &ListedSnapshot) -> Option<DisputedData> {
+        self.dispute(|mark| doubt::mark_for(std::slice::from_ref(mark), listed).is_some())
+    }
+
+    fn dispute_of_name(&self, name: &str) -> Option<DisputedData> {
+        let found = self.snapshots.iter().find(|found| found.listed.name == name)?;
+        self.dispute_of_snapshot(&found.listed)
+    }
+
+    pub(super) fn dispute_of_newest(&self, newest: &RestorablePoint) -> Option<DisputedData> {
+        match &newest.snapshot {
+            Some(snapshot) => self.dispute_of_name(&snapshot.name),
+            None => self.dispute_of_point(&newest.point),
+        }
+    }
+
+    /// Returns the dispute about the data that is replayed from `base` and `segments`.
+    pub(crate) fn dispute_of_files(
+        &self,
+        base: Option<&BaseSnapshot>,
+        segments: &[StoredSegment],
+    ) -> Option<DisputedData> {
+        let of_base = base.and_then(|base| self.dispute_of_name(&base.name));
+        of_base.or_else(|| self.dispute(|mark| segments.iter().any(|segment| mark.covers_segment(&segment.name))))
+    }
+
+    /// Returns the dispute about any of the files from which `point` can be replayed.
+    pub(crate) fn dispute_of_point(&self, point: &ArchivePoint) -> Option<DisputedData> {
+        let index = &self.facts.index;
+        let base = choose_base(index, point)?;
+
+        let is_replayed =
+            |one: &&StoredSegment| one.name.first.max(base.revision + 1) <= one.name.last.min(point.revision);
+        let segments: Vec<_> = index.segments_of(&point.timeline).filter(is_replayed).cloned().collect();
+        self.dispute_of_files(Some(base), &segments)
+    }
+}
