@@ -329,6 +329,13 @@ pub struct Config {
 }
 
 impl Config {
+    /// Checks whether this server backs up an external etcd. The running server may have that setting as a flag. This
+    /// blocks.
+    #[must_use]
+    pub fn backs_up_external_etcd(&self) -> bool {
+        self.external.is_some() || self.data().external().exists()
+    }
+
     /// Turns S3 off or on again, as this server's record of a suspect folder requires. This blocks.
     pub fn avoid_suspect_folder(&mut self) {
         self.snapshot.s3 = self.snapshot.s3.avoiding(crate::s3::suspect_file::load(&self.data()).as_ref());

@@ -83,7 +83,8 @@ pub async fn resolve(
         if let Some(LocatedSnapshot::Local(path)) = resolved.snapshot().filter(|_| resolved.manifest().is_none()) {
             let data = locator.data.clone();
             let path = path.clone();
-            provenance.standing.doubt = blocking(move || retired::wrong_data_warning(&data, &path)).await?;
+            let retired = blocking(move || retired::wrong_data_warning(&data, &path)).await?;
+            provenance.standing.doubt = retired.or(provenance.standing.doubt);
         }
 
         if intent.stops_at(RestoreObstacle::UncertainData) {

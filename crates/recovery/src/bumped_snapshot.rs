@@ -8,6 +8,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use quorate_base::durable::{self, PathContext as _};
 use quorate_base::error::AppError;
 use quorate_base::job::JobControl;
+use quorate_boltdb::database::newest_meta_page;
 use quorate_boltdb::edit::BoltEditor;
 use quorate_plan::revision::RevisionBump;
 use quorate_snapshot::file::SnapshotFile;
@@ -44,11 +45,23 @@ pub fn bump_copy(
     let mut editor = BoltEditor::open(file).map_err(|error| edit_failure(error, origin))?;
     bump_and_drop_leases(&mut editor, how.revision, how.bump, leases, origin)?;
     editor.write(path).map_err(|error| edit_failure(error, origin))?;
+
+    finish_snapshot(file, path, origin)?;
+    Ok(dropped)
+}
+
+/// Turns the database in `file` into a snapshot, which has no unused space at its end, and has a SHA-256. Errors name
+/// `origin`. This blocks.
+pub fn finish_snapshot(file: &File, path: &Path, origin: &Path) -> Result<(), AppError> {
+    // If the length is wrong in any other way, the inspection reports that.
+    let allocated = file.metadata().on("stat", path)?.len();
+    if let Some(used) = newest_meta_page(file).ok().and_then(|meta| meta.length()).filter(|used| *used < allocated) {
+        durable::set_length(file, path, used)?;
+    }
     let (_, size) = inspect_and_repair(file, path, origin)?;
 
     let mut checksum = Context::new(&SHA256);
     trailer::feed(&mut checksum, file, size, |_| true).on("read", path)?;
     durable::write_at(file, path, checksum.finish().as_ref(), size)?;
-    durable::sync(file, path)?;
-    Ok(dropped)
+    Ok(durable::sync(file, path)?)
 }

@@ -328,8 +328,8 @@ pub fn named(data: &DataDir, path: &Path) -> Option<PathBuf> {
     path.ancestors().find(is_retired).map(Path::to_path_buf)
 }
 
-/// Returns a warning if `path` is in the retired data of a member that differed from a quorum, or in a copy of that
-/// data. This blocks.
+/// Returns a warning if `path` is in the retired data of a member that differed from other members, or in a copy of
+/// that data. This blocks.
 #[must_use]
 pub fn wrong_data_warning(data: &DataDir, path: &Path) -> Option<String> {
     let resolved = std::fs::canonicalize(path).ok()?;
@@ -337,7 +337,9 @@ pub fn wrong_data_warning(data: &DataDir, path: &Path) -> Option<String> {
     // The longest path in such a directory is `member/snap/db`. The record in `server` is about the data in use.
     let record = resolved.ancestors().take(4).filter(|dir| !dir.ends_with("server")).find_map(record_in)?;
 
-    let difference = agreement_file::difference_of(data, &record)?;
+    let Some(difference) = agreement_file::difference_of(data, &record) else {
+        return agreement_file::split_warning(data, &record, &format!("the data in {}", path.display()));
+    };
     Some(format!("{} may have wrong data, because it is from a member that {}", path.display(), difference.clause()))
 }
 

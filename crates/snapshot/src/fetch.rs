@@ -15,7 +15,7 @@ use quorate_config::s3::{S3Target, suspect_file};
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::drill::BackupCopy;
-use quorate_plan::snapshot_name::ENCRYPTED_EXTENSION;
+use quorate_plan::snapshot_name::{self, ENCRYPTED_EXTENSION};
 use quorate_plan::suspect_folder::SuspectFolder;
 
 use crate::archive::error::ArchiveError;
@@ -471,8 +471,38 @@ impl ResolvedBackup {
                 found.standing.newer_command.map(|command| format!("{command} --s3-as-of={exact}"));
         }
 
+        found.notes.extend(self.intrusion_note(&locator.data));
+
         let forged = self.present_suspect_folder().map(|folder| ErrorReport::of(&folder));
         Provenance { uncertain: forged.or(found.uncertain.clone()).or(self.shortfall.clone()), ..found }
+    }
+
+    /// Returns a warning if the data is disputed, or is a copy of a doubtful snapshot. Unlike [`Self::provenance`], it
+    /// never waits for the bucket for a local file.
+    pub async fn dispute_warning(&self, locator: &SnapshotLocator) -> Option<String> {
+        let dispute = match &self.data {
+            ResolvedData::Snapshot { located: LocatedSnapshot::Local(_), manifest, catalog: None } => {
+                let catalog = locator.local_catalog().await.ok()?;
+                let Some(manifest) = manifest else { return catalog.warning_for_copy(&self.name()) };
+                catalog.dispute_of_snapshot(&listed_from(manifest))
+            }
+            _ => Box::pin(self.provenance_in_stores(locator)).await.disputed,
+        };
+        dispute.map(|dispute| dispute.to_string())
+    }
+
+    /// Returns a warning if the data is from the period that a restore with `--s3-as-of` has left out.
+    fn intrusion_note(&self, data: &DataDir) -> Option<String> {
+        let record = suspect_file::load(data).filter(|record| !record.is_confirmed && self.past_view.is_none())?;
+        let time_ms = match &self.data {
+            ResolvedData::Moment { reader, point } => reader.catalog.written_ms(point),
+            ResolvedData::Snapshot { .. } => listed_from(self.manifest()?).created.saturating_mul(1000),
+        };
+
+        (record.as_of_ms < time_ms && time_ms < record.restored_ms - record.restored_ms % 1000).then(|| {
+            let as_of = crate::archive::describe::zoned_second(record.as_of_ms);
+            format!("this data may have an attacker's writes, because an earlier restore went back to {as_of}")
+        })
     }
 
     /// Returns the error for a backup from the present state of a folder that may have forged backups.
@@ -510,7 +540,12 @@ impl ResolvedBackup {
                     ..Provenance::of_point(&reader.catalog, point.clone(), named)
                 };
             }
-            ResolvedData::Snapshot { manifest: None, .. } => return Provenance::default(),
+            ResolvedData::Snapshot { manifest: None, located, .. } => {
+                if matches!(located, LocatedSnapshot::Remote(_)) || snapshot_name::taken_at(&self.name()).is_none() {
+                    return Provenance::default();
+                }
+                (located, None)
+            }
             ResolvedData::Snapshot { catalog: Some(catalog), .. } if !self.folder.is_empty() => {
                 return Provenance::of_snapshot_in(catalog, self.manifest(), false, &self.folder);
             }
@@ -539,7 +574,13 @@ impl ResolvedBackup {
             Some(catalog) => Ok(catalog),
             None => locator.local_catalog().await,
         };
-        catalog.map(|catalog| Provenance::of_snapshot(&catalog, manifest, &self.named)).unwrap_or_default()
+        let Ok(catalog) = catalog else { return Provenance::default() };
+
+        let mut found = Provenance::of_snapshot(&catalog, manifest, &self.named);
+        if manifest.is_none() {
+            found.standing.doubt = catalog.warning_for_copy(&self.name());
+        }
+        found
     }
 
     /// Makes the data available as a local file, and reports its progress to the job in `options`. `scratch` is only

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_base::clock;
-use quorate_base::datadir::DataDir;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
+use quorate_config::Config;
 use quorate_config::RawOptions;
 use quorate_config::s3::suspect_file;
+use quorate_etcd::cluster::record_file;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::at_risk::{DAMAGE_CAUSE, DataAtRisk, RiskExtent};
 use quorate_plan::history::graph::{History, TimelineGraph};
@@ -156,9 +157,13 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     let context = SnapshotContext::load(&config, &given, dir)?;
     if let Some(BackupsVerb::Confirm(ConfirmArgs { yes })) = &args.verb
         && let Some(folder) = suspect_file::load(&config.data())
-        && context.stores.s3.target().is_ok_and(|target| folder.forbids(&target.bucket, &target.folder))
+        && context
+            .stores
+            .s3
+            .target()
+            .map_or(!folder.is_confirmed, |target| folder.forbids(&target.bucket, &target.folder))
     {
-        return confirm_folder(&config.data(), folder, *yes);
+        return confirm_folder(&config, folder, *yes);
     }
 
     if let Some(time_ms) = context.stores.s3.target().ok().and_then(|target| target.as_of_ms) {
@@ -314,7 +319,7 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
 }
 
 /// Lets the cluster use a folder again that it was restored from with `--s3-as-of`.
-fn confirm_folder(data: &DataDir, folder: SuspectFolder, is_confirmed: bool) -> Result<AppExitCode, AppError> {
+fn confirm_folder(config: &Config, folder: SuspectFolder, is_confirmed: bool) -> Result<AppExitCode, AppError> {
     let url = folder.url();
     output::print_stderr(&format!(
         "The cluster was restored from {url} as it was at {}. Any backup that was forged since then can be restored as \
@@ -323,8 +328,12 @@ fn confirm_folder(data: &DataDir, folder: SuspectFolder, is_confirmed: bool) -> 
     ));
     confirm::confirm("Use this folder again?", is_confirmed)?;
 
-    suspect_file::store(data, &SuspectFolder { is_confirmed: true, ..folder })?;
-    output::print_stdout(&format!("confirmed {url}; all servers use it again within a minute\n"))?;
+    let data = config.data();
+    suspect_file::store(&data, &SuspectFolder { is_confirmed: true, ..folder })?;
+
+    let has_cluster = matches!(record_file::load(&data), Ok(Some(_)));
+    let effect = if has_cluster { "all servers use it again within a minute" } else { "this machine uses it again" };
+    output::print_stdout(&format!("confirmed {url}; {effect}\n"))?;
     Ok(AppExitCode::Done)
 }
 

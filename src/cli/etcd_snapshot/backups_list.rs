@@ -3,7 +3,7 @@
 
 use quorate_api::inventory::{self, InventoryEntry, SnapshotCopy};
 use quorate_base::clock;
-use quorate_base::error::{AppError, ErrorCode};
+use quorate_base::error::AppError;
 use quorate_base::text::{escape_control, format_ago};
 use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::to_utc;
@@ -247,9 +247,9 @@ fn to_text(
     }
 
     let shortfall = catalog.newest(history).and_then(|one| catalog.shortfall_of_newest(history, &one, "this state"));
-    if let Some(report) = shortfall {
-        text += &labelled_row(if report.code == ErrorCode::CopiesDiffer { "note" } else { "gap" }, &report.message);
-    }
+    text.extend(shortfall.map(|report| labelled_row("gap", &report.message)));
+    let dispute = catalog.newest(history).and_then(|newest| catalog.dispute_of_newest(&newest));
+    text.extend(dispute.map(|dispute| labelled_row("note", &dispute.to_string())));
     let unopened = catalog.newest(history).and_then(|newest| catalog.newer_with_other_token(&newest));
     text.extend(unopened.map(|name| labelled_row("newer", &format!("{name} needs another token"))));
     text.extend(catalog.needs_retrieval(history).then(|| labelled_row("note", RETRIEVAL_NOTE)));

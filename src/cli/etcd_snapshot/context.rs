@@ -139,6 +139,11 @@ struct FetchRequest<'a> {
 }
 
 impl DownloadedSnapshot {
+    /// Checks whether this command has built the file, from a data directory or from the archive.
+    pub(super) const fn is_temporary(&self) -> bool {
+        matches!(self.source, SnapshotSource::Unlisted)
+    }
+
     /// Returns the hazards of restoring this backup as `contents`, followed by the notes about its choice.
     pub(in crate::cli) fn all_notes(&self, review: &BackupReview, contents: &RestoredContents) -> Vec<PlanNote> {
         review.notes(contents).into_iter().chain(self.notes.iter().cloned().map(PlanNote::from)).collect()
@@ -542,10 +547,9 @@ impl SnapshotContext {
         // The replay of a moment has its own warning about disputed data.
         let mut notes = Vec::new();
         if request.refuses_uncertain {
-            let provenance = resolved.provenance(locator).await;
             match resolved.snapshot() {
-                None => provenance.refuse_uncertain()?,
-                Some(_) => notes.extend(provenance.disputed.map(|dispute| dispute.to_string())),
+                None => resolved.provenance(locator).await.refuse_uncertain()?,
+                Some(_) => notes.extend(resolved.dispute_warning(locator).await),
             }
         }
 

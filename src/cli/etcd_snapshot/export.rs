@@ -4,13 +4,13 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use quorate_base::durable::{PRIVATE_FILE_MODE, PathContext as _, PendingFile};
-use quorate_base::error::{AppError, AppExitCode, OutOfSpace, diagnostic};
+use quorate_base::error::{AppError, AppExitCode, ErrorReport, OutOfSpace, diagnostic};
 use quorate_base::text::{escape_control, format_bytes};
 use quorate_base::{clock, durable, host, shell};
 use quorate_plan::restore::hazards::{RestoreTarget, RestoredContents};
 use quorate_plan::revision::RevisionBump;
 use quorate_recovery::build::DroppedLeases;
-use quorate_recovery::bumped_snapshot::{SnapshotBump, bump_copy};
+use quorate_recovery::bumped_snapshot::{SnapshotBump, bump_copy, finish_snapshot};
 use quorate_recovery::review;
 use quorate_snapshot::file::TRAILER_BYTES;
 use quorate_snapshot::inspect::summary::DatabaseSummary;
@@ -68,9 +68,16 @@ pub(super) fn run(context: &SnapshotContext, args: &ExportArgs) -> Result<AppExi
     let _ = durable::sweep_named(dir, &label);
 
     let got = context.fetch_for_export(&args.snapshot, &out, args.bump_revision)?;
-    let snapshot = got.open()?;
+    let mut snapshot = got.open()?;
+    if snapshot.trailer.is_none() && got.is_temporary() {
+        // etcd has just read this database from a data directory, where it has no checksum.
+        finish_snapshot(&durable::open_read_write(&got.path)?, &got.path, Path::new(&got.shown))?;
+        snapshot = got.open()?;
+    }
     if snapshot.trailer.is_none() {
-        return got.record_if_corrupt(Err(VerifyError::NoHash(snapshot.path)));
+        let next = "if the file is a raw copy of member/snap/db, export its data directory instead";
+        let failure = ErrorReport::of(&VerifyError::NoHash(snapshot.path)).with_next(next.to_owned());
+        return got.record_if_corrupt(Err(failure));
     }
 
     let review = context.review(&got, &snapshot, RestoreTarget::File)?;

@@ -32,7 +32,6 @@ use crate::cli::etcd_snapshot::member_list::{self, MemberList, MemberUrls};
 use crate::cli::etcd_snapshot::member_steps::MemberSteps;
 use crate::cli::etcd_snapshot::restore_build::{DataDirBuilder, host_file_notes};
 use crate::cli::output;
-use crate::cli::restore::external::is_configured;
 
 const STEPS_FILE: &str = "STEPS.txt";
 
@@ -115,12 +114,15 @@ fn directory_names(members: &[MemberUrls]) -> Result<Vec<String>, MemberListErro
 /// A server that runs its own etcd is not affected by the restore, so it keeps its folder.
 fn avoid_on_this_machine(config: &Config, folder: &SuspectFolder) -> Result<Option<PlanNote>, AppError> {
     let data = config.data();
-    let is_service = is_configured(config);
+    let is_service = config.backs_up_external_etcd();
     if !is_service && !matches!(record_file::load(&data), Ok(None)) {
         return Ok(None);
     }
 
     match suspect_file::store(&data, folder) {
+        Ok(()) if !is_service => {
+            Ok(Some(PlanNote::from(format!("a service that you set up on this machine will not use {}", folder.url()))))
+        }
         Ok(()) => Ok(Some(PlanNote::from(format!(
             "quorate on this machine does not use {} any more. If nobody has tampered with that folder, run: {}",
             folder.url(),
@@ -229,8 +231,15 @@ impl MembersBuild {
             names.iter().map(String::as_str).chain(written.and(files_name.to_str())).chain([STEPS_FILE]).collect();
 
         // The record comes first, so that no crash can leave the restored data without it.
+        let data = builder.config.data();
+        let previous = suspect_file::load(&data);
         let avoided = suspect.map(|folder| avoid_on_this_machine(&builder.config, folder)).transpose()?.flatten();
-        builder.publish(draft, &entries)?;
+        let published = builder.publish(draft, &entries);
+        if published.is_err() && avoided.is_some() {
+            // If this fails too, the status reports the record.
+            let _ = suspect_file::replace(&data, previous.as_ref());
+        }
+        published?;
 
         let mut notes = builder.notes(&built, &self.spec);
         notes.extend(avoided);

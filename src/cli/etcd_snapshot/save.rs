@@ -34,6 +34,9 @@ use crate::cli::progress::ProgressDisplay;
 use crate::cli::request::{call_server, get_json};
 use crate::cli::{interrupt, output};
 
+const NOT_UPLOADED_WARNING: &str =
+    "the snapshot is not uploaded, because the bucket's folder may have forged backups. Set another etcd-s3-folder";
+
 /// Printed if the command is interrupted while the snapshot is being saved.
 const SAVE_INTERRUPTED: &str = "the snapshot was cancelled; the server removes its partial files";
 /// Printed if the command is interrupted during the upload.
@@ -151,9 +154,7 @@ pub(super) fn run(
     let status =
         saved.upload.is_none().then(|| get_json(target, endpoints::STATUS, context::REQUEST_TIMEOUT).ok()).flatten();
     if status.and_then(|status| status.at_risk).is_some_and(|risk| risk.is_suspended) {
-        output::print_note(&super::sentences::format_warning(
-            "the snapshot is not uploaded, because the bucket's folder may have forged backups. Set another etcd-s3-folder",
-        ));
+        output::print_note(&super::sentences::format_warning(NOT_UPLOADED_WARNING));
     }
 
     print_saved(saved, is_elsewhere, " and removed from this server (etcd-s3-only)", args)
@@ -207,15 +208,14 @@ pub(super) fn run_once(
     let OneShotOutcome { manifest, path, url, is_remote_only, took, failure } =
         crate::cli::process::runtime()?.block_on(Box::pin(backup.run())).map_err(without_server_hint)?;
 
+    let mut warnings = Vec::new();
+    if url.is_none() && config.snapshot.s3.is_suspended() {
+        warnings.push(NOT_UPLOADED_WARNING.to_owned());
+    }
+
     let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-    let saved = SaveSnapshotResponse {
-        manifest,
-        path,
-        upload: url.map(Ok),
-        remote_only: is_remote_only,
-        took_ms,
-        warnings: Vec::new(),
-    };
+    let saved =
+        SaveSnapshotResponse { manifest, path, upload: url.map(Ok), remote_only: is_remote_only, took_ms, warnings };
     print_saved(saved, !is_remote_only, "", args)?;
     failure.map_or(Ok(AppExitCode::Done), Err)
 }

@@ -3,7 +3,6 @@
 
 use quorate_api::recovery::RecoveryAssessment;
 use quorate_base::error::{AppError, diagnostic};
-use quorate_config::Config;
 use quorate_plan::restore::method::RestoreMethod;
 use quorate_recovery::offline;
 use quorate_recovery::offline::decision::RequestedData;
@@ -28,11 +27,6 @@ const UNDO_STEPS: [&str; 3] = [
 struct NeedsDirectory;
 
 diagnostic!(NeedsDirectory => EtcdExternal("add --members-out DIR. The steps to put the directories in place are printed"));
-
-/// Checks whether this server backs up an external etcd. The running server may have that setting as a flag.
-pub(in crate::cli) fn is_configured(config: &Config) -> bool {
-    config.external.is_some() || config.data().external().exists()
-}
 
 pub(super) fn assess(context: &RestoreContext<'_>) -> Result<RecoveryAssessment, AppError> {
     let mut found = RecoveryAssessment::default();
@@ -70,7 +64,7 @@ pub(super) fn build_members(context: &RestoreContext<'_>) -> Result<(), AppError
     let mut plan = RestoreSummary::new(context, RestoreMethod::BuildMembers, Some(build.origin()), None);
     plan.servers = build.names().to_vec();
     plan.writes = vec![out.to_path_buf()];
-    plan.text.replaces_data = is_configured(&context.config);
+    plan.text.replaces_data = context.config.backs_up_external_etcd();
     "No server changes until you put the new directories in place".clone_into(&mut plan.text.effect);
 
     if args.dry_run {

@@ -6,7 +6,7 @@
 
 mod args;
 mod context;
-pub(super) mod external;
+mod external;
 mod new_machine;
 mod offline;
 mod online;
@@ -101,7 +101,7 @@ fn assess<'a>(
     let mut context =
         RestoreContext { args, given, config, host, access, found: RecoveryAssessment::default(), data: reading.data };
 
-    if args.members_out.is_some() || external::is_configured(&context.config) {
+    if args.members_out.is_some() || context.config.backs_up_external_etcd() {
         context.found = external::assess(&context)?;
         return Ok(context);
     }

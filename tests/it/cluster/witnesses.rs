@@ -207,9 +207,17 @@ fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
     plan(&["damaged"]).fails(ErrorCode::CopiesDiffer, &[]);
     cluster[0].quorate(&["restore", "damaged", "--dry-run"]).fails(ErrorCode::CopiesDiffer, &[]);
     plan(&[&moment]).fails(ErrorCode::CopiesDiffer, &[]);
+    let mut entries = std::fs::read_dir(wrong.server_dir().join("db")).unwrap().map(|entry| entry.unwrap().path());
+    let retired = entries.find(|path| path.to_string_lossy().contains("etcd-old-")).unwrap().display().to_string();
+    let copied = wrong.dir.path().join(&damaged).display().to_string();
+    std::fs::copy(wrong.server_dir().join("db/snapshots").join(&damaged), &copied).unwrap();
     let export = wrong.dir.path().join("export.db").display().to_string();
     for ran in [
         plan(&[&damaged]),
+        plan(&["--undo"]),
+        cluster[0].quorate(&["restore", &copied, "--dry-run"]),
+        wrong.quorate(&["etcd-snapshot", "export", &retired, &format!("{export}.old")]),
+        wrong.quorate(&["etcd-snapshot", "copy-back", &retired, "--prefix", "/app/", "--dry-run"]),
         plan(&[&moment, "--accept-loss"]),
         wrong.quorate(&["etcd-snapshot", "export", &moment, &export]),
         wrong.quorate(&["etcd-snapshot", "copy-back", &damaged, "--prefix", "/app/", "--dry-run"]),
@@ -219,10 +227,40 @@ fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
         assert!(printed.contains("may be wrong"), "{ran:#?}");
     }
 
+    wrong.quorate(&["etcd-snapshot", "verify", &format!("{export}.old")]).succeeds();
+
     // The new cluster's backups are not affected.
     save(wrong, "later");
     plan(&["latest"]).succeeds();
     cluster.stop();
+}
+
+/// Without a mark, the stored split would dispute the backups of the remaining member.
+#[test]
+fn member_that_is_removed_just_before_a_crash_is_still_marked() {
+    let mut cluster = servers(2, "", &[]);
+    let wrong_id = cluster[1].member_id();
+    damage(&cluster, 1);
+    compact(&cluster[0]);
+    cluster[0].hint(ErrorCode::CopiesDiffer, "members-differ");
+
+    // The frozen server cannot notice the removal, which its etcd applies all the same.
+    let access = cluster[0].access();
+    lead(&cluster, 0);
+    cluster[0].signal(nix::sys::signal::Signal::SIGSTOP);
+    let id = u64::from_str_radix(&wrong_id, 16).unwrap();
+    eventually("the removal", || access.ask(async |client| client.member_remove(id).await.ok()));
+    // etcd only records that the removal was committed when it writes the next entry.
+    eventually("a write", || access.put("/app/other"));
+    cluster.nodes_mut().iter_mut().for_each(Node::kill_launcher);
+
+    cluster[0].start_ready();
+    eventually("the mark", || {
+        (cluster[0].status_json()["snapshots"]["agreement"]["marks"][0]["member_id"] == wrong_id).then_some(())
+    });
+    save(&cluster[0], "later");
+    cluster[0].quorate(&["restore", "latest", "--dry-run"]).succeeds();
+    cluster[0].stop();
 }
 
 #[test]

@@ -169,7 +169,12 @@ fn service_of_an_external_etcd_avoids_the_attacked_folder() {
     eventually("a backup", || (service.quorate(&["backup"]).code == Some(0)).then_some(()));
     let as_of = format!("--s3-as-of={}", quiet_moment());
 
-    let members_out = |name: &str| format!("--members-out={}", cluster.file(name));
+    cluster.put("key", "evil");
+    service.quorate(&["backup"]).succeeds();
+    quiet_moment();
+
+    let out = cluster.file("");
+    let members_out = |name: &str| format!("--members-out={out}/{name}");
     service.quorate(&["restore", &members_out("planned"), &as_of, "--dry-run"]).succeeds();
     assert!(!service.server_dir().join("suspect-folder.json").exists());
 
@@ -177,13 +182,23 @@ fn service_of_an_external_etcd_avoids_the_attacked_folder() {
     assert!(restored.succeeds().contains("etcd-s3-folder in every service"), "{restored:#?}");
     service.hint(ErrorCode::BackupsAtRisk, "backups confirm");
     service.quorate(&["restore", FOLDER, &members_out("again")]).fails(ErrorCode::SnapshotAmbiguous, &["forged"]);
+    let local = service.quorate(&["restore", "latest", &members_out("local")]);
+    assert!(local.code == Some(0) && local.err.contains("attacker's"), "{local:#?}");
 
     service.stop();
     proxy.requests();
+    service.quorate(&["backup"]).exits(0, &["not uploaded"]);
+
+    cluster.kill_all();
+    crate::kit::delete_dir(cluster.data_dir(0).join("member"));
+    let built = std::fs::read_dir(cluster.file("restored")).unwrap().map(|entry| entry.unwrap().path().join("member"));
+    std::fs::rename(built.into_iter().find(|path| path.is_dir()).unwrap(), cluster.data_dir(0).join("member")).unwrap();
+    cluster.start();
     service.start_ready();
     service.hint(ErrorCode::BackupsAtRisk, "backups confirm");
     service.quorate(&["backup"]).succeeds();
     assert_eq!(proxy.requests(), [""; 0]);
+    service.quorate(&["restore", FOLDER, &members_out("retried"), &as_of]).succeeds();
 
     service.quorate(&["backups", "confirm", "--yes"]).succeeds();
     service.wait_resolved(ErrorCode::BackupsAtRisk);

@@ -2,7 +2,8 @@
 //! whether that member is a copy, and which members have had wrong data.
 //!
 //! If the file is lost, the server learns the marks again from its backups and from the other servers. It would then
-//! doubt more of its own backups than necessary, but never fewer. If the file is unreadable, the member counts as a copy.
+//! doubt more of its own backups than necessary, but never fewer. If the file is unreadable, the member counts as a
+//! copy.
 
 use std::path::PathBuf;
 
@@ -13,12 +14,13 @@ use quorate_base::host;
 use quorate_base::text::{escape_control, json_file};
 use quorate_plan::agreement::DataDifference;
 use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
-use quorate_plan::data_split::DataSplit;
+use quorate_plan::data_split::{DataSplit, DisputedMember};
 use quorate_plan::doubt::{self, AgreedPoint, DoubtMark};
 use quorate_plan::witness::CopyRecord;
 use serde::{Deserialize, Serialize};
 
 const FORMAT_VERSION: u32 = 1;
+const MAX_ABANDONED_SPLITS: usize = 16;
 
 /// What a server remembers about the comparisons of the members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +37,9 @@ pub struct AgreementRecord {
     pub copy: Option<CopyRecord>,
     /// The last difference between members that no quorum could settle. It may have ended since.
     pub split: Option<DataSplit>,
+    /// The splits that were still open when a restore or a reset replaced their cluster, oldest first. The retired data
+    /// is still on one of their sides.
+    pub abandoned_splits: Vec<DataSplit>,
     /// The time of the last split for which this server has placed its holds.
     pub held_split_ms: Option<u64>,
 }
@@ -50,6 +55,26 @@ impl AgreementRecord {
     #[must_use]
     pub fn unheld_split(&self) -> Option<u64> {
         self.split.as_ref().map(|split| split.found_ms).filter(|found_ms| self.held_split_ms != Some(*found_ms))
+    }
+
+    /// Makes `split` refer to the cluster that is serving. It sets aside the split of a cluster that has been replaced,
+    /// and reopens it if an undo has brought that cluster back.
+    pub fn follow_cluster(&mut self, cluster_id: &str) {
+        self.abandoned_splits.extend(self.split.take_if(|split| split.cluster_id != cluster_id));
+        if let Some(index) = self.abandoned_splits.iter().position(|split| split.cluster_id == cluster_id) {
+            let reopened = self.abandoned_splits.remove(index);
+            self.split.get_or_insert(reopened);
+        }
+
+        let excess = self.abandoned_splits.len().saturating_sub(MAX_ABANDONED_SPLITS);
+        self.abandoned_splits.drain(..excess);
+    }
+
+    /// Returns the members of the cluster `cluster_id` that are on a side of a split that nothing has settled.
+    #[must_use]
+    pub fn disputed_members(&self, cluster_id: &str) -> Vec<DisputedMember> {
+        let split = self.split.iter().chain(&self.abandoned_splits).find(|split| split.cluster_id == cluster_id);
+        split.map(|split| split.disputed_members(0, &self.marks)).unwrap_or_default()
     }
 
     /// Returns the marks that are about `member`.
@@ -94,15 +119,14 @@ pub fn difference_of(data: &DataDir, record: &ClusterRecord) -> Option<DataDiffe
     doubt::difference_of(&load(data).marks, &record.cluster_id, &record.member_id)
 }
 
-/// Returns a warning if the member in `record` is on one side of a split that nothing has settled. This blocks.
+/// Returns a warning about `subject`, which is the data of the member in `record`, if that member is on one side of a
+/// split that nothing has settled. This blocks.
 #[must_use]
-pub fn split_warning(data: &DataDir, record: &ClusterRecord) -> Option<String> {
-    let known = load(data);
-    let disputed = known.split?.disputed_members(0, &known.marks);
-    let own = disputed.iter().find(|one| one.mark.is_about(&record.cluster_id, &record.member_id))?;
+pub fn split_warning(data: &DataDir, record: &ClusterRecord, subject: &str) -> Option<String> {
+    let disputed = load(data).disputed_members(&record.cluster_id);
+    let own = disputed.iter().find(|one| one.mark.member_id == record.member_id)?;
     Some(escape_control(&format!(
-        "this server's data may be wrong, because it differed from the data of {}, and no quorum has shown which was \
-         right",
+        "{subject} may be wrong, because it differed from the data of {}, and no quorum has shown which was right",
         own.opponents.join(" and ")
     )))
 }
@@ -110,6 +134,20 @@ pub fn split_warning(data: &DataDir, record: &ClusterRecord) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn split_is_set_aside_by_a_restore_and_reopened_by_an_undo() {
+        let sides = vec![vec!["a".to_owned()], vec!["b".to_owned()]];
+        let difference = DataDifference::Values;
+        let split = DataSplit { cluster_id: "old".to_owned(), sides, difference, found_ms: 1, suspects: Vec::new() };
+        let open = AgreementRecord { split: Some(split.clone()), ..AgreementRecord::default() };
+
+        let mut record = open.clone();
+        record.follow_cluster("new");
+        assert_eq!((&record.split, &record.abandoned_splits), (&None, &vec![split]));
+        record.follow_cluster("old");
+        assert_eq!(record, open);
+    }
 
     #[test]
     fn unreadable_file_makes_the_member_a_copy() {

@@ -108,7 +108,8 @@ pub fn describe_newest(catalog: &Catalog, found: &mut RecoveryAssessment) {
     found.newest_revision = newest.point.revision;
     found.newest_cluster_id.clone_from(&newest.point.timeline.cluster_id);
     found.is_archive_end = newest.is_archived && newest.point.timeline == history.head;
-    found.shortfall = catalog.shortfall_of_newest(history, &newest, "the newest usable backup");
+    let dispute = catalog.dispute_of_newest(&newest).map(|dispute| ErrorReport::of(&dispute));
+    found.shortfall = catalog.shortfall_of_newest(history, &newest, "the newest usable backup").or(dispute);
     found.has_archive = catalog.archived_timelines().iter().any(|timeline| history.contains(timeline));
     found.is_protected = catalog.is_enforced;
 }

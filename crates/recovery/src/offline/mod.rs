@@ -267,9 +267,8 @@ async fn recover_this_server(
         first_notes.extend(late_writes.finish(flag_to_ignore_late_writes(options), control).await?);
     }
 
-    // The record is read first, because a reset replaces it.
-    let record = record_file::load(data).ok().flatten().filter(|_| kind == OperationKind::Reset);
-    let disputed = record.and_then(|record| agreement_file::split_warning(data, &record));
+    // The operation replaces the records, so they are read first.
+    let disputed = dispute_of_kept_data(data, kind, options);
 
     // Unless this is an undo, the dry run and the real run both start with `RecoveryOperation::check`.
     let mut report = if options.dry_run {
@@ -319,6 +318,19 @@ async fn recover_this_server(
         etcd_version: target_datastore.is_etcd().then_some(operation.program.version),
         ..report
     })
+}
+
+/// Returns a warning if a reset or an undo uses the data of a member that is on one side of a split.
+fn dispute_of_kept_data(data: &DataDir, kind: OperationKind, options: &RecoveryOptions) -> Option<String> {
+    let record = match kind {
+        OperationKind::Reset | OperationKind::Migration => record_file::load(data).ok()??,
+        OperationKind::Undo => {
+            let (_, held) = crate::retired::find(data, options.action.undo_target()).ok()??;
+            crate::retired::read_record(&held.dir).ok()??
+        }
+        OperationKind::Restore => return None,
+    };
+    agreement_file::split_warning(data, &record, "this server's data")
 }
 
 /// Returns the flag with which the operation would not watch the bucket, or `None` if it does not watch anyway.

@@ -12,6 +12,7 @@ use quorate_base::error::AppError;
 use quorate_base::job::blocking;
 use quorate_etcd::client::MemberHealth;
 use quorate_plan::agreement::DataDifference;
+use quorate_plan::data_split::DataSplit;
 use quorate_plan::doubt::{AgreedPoint, CompactionHash, DoubtMark, agreed_compaction, difference_of};
 use quorate_plan::health::WrongMember;
 use quorate_plan::membership::{ListedMember, node_name};
@@ -19,7 +20,6 @@ use quorate_snapshot::catalog::records::{self, RecordFile};
 use tokio::time::timeout;
 
 use crate::agreement::compactions::reported_hashes;
-use crate::agreement::splits::open_split;
 use crate::agreement::witnesses;
 use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
@@ -170,11 +170,14 @@ pub(super) fn new_mark(
 
 /// Returns the marks that become due if their members are removed.
 ///
-/// If no quorum agrees, the operator's removal decides which member was wrong. A marked member whose server has not
+/// In an open `split`, the operator's removal decides which member was wrong. A marked member whose server has not
 /// marked it too may still be writing backups, so its removal ends the doubtful period.
-pub(super) fn due_on_removal(context: &ServerContext, facts: &MemberHealth, voters: &[ListedMember]) -> Vec<DoubtMark> {
+pub(super) fn due_on_removal(
+    context: &ServerContext,
+    split: Option<&DataSplit>,
+    voters: &[ListedMember],
+) -> Vec<DoubtMark> {
     let state = context.agreement.state.borrow().clone();
-    let split = open_split(context, facts);
 
     let due = |member: &ListedMember| {
         let mut known = state.record.marks.iter().filter(|mark| mark.is_about(&state.own.cluster_id, &member.id));
@@ -183,7 +186,7 @@ pub(super) fn due_on_removal(context: &ServerContext, facts: &MemberHealth, vote
             return (!is_closed).then(|| DoubtMark { found_by: context.config.node_name.clone(), ..first.clone() });
         }
 
-        let split = split.as_ref().filter(|split| split.involves(&member.id))?;
+        let split = split.filter(|split| split.involves(&member.id))?;
         Some(new_mark(context, voters, member, split.difference))
     };
     voters.iter().filter(|member| member.id != state.own.member_id).filter_map(due).collect()
@@ -201,6 +204,31 @@ pub(super) async fn add_for_removed(context: &ServerContext, facts: &MemberHealt
 
     let found_ms = clock::unix_millis(clock::now());
     add(context, due.into_iter().map(|mark| DoubtMark { found_ms, ..mark }).collect()).await;
+}
+
+/// Marks the members that have left an open split while this server was not watching, because it was restarting.
+pub(super) async fn add_for_missed_removals(
+    context: &ServerContext,
+    view: &ViewService,
+    facts: &MemberHealth,
+    voters: &[ListedMember],
+) {
+    let missed = || {
+        let disputed = context.agreement.state.borrow().record.disputed_members(&facts.cluster_id);
+        let is_removed = |mark: &DoubtMark| facts.member_list.iter().all(|member| member.id != mark.member_id);
+        disputed.into_iter().map(|member| member.mark).filter(is_removed).collect::<Vec<_>>()
+    };
+    if missed().is_empty() {
+        return;
+    }
+
+    // The other servers may have settled the split meanwhile, and then replaced a healthy member.
+    view.fresh().await;
+    learn_from_others(context, view, voters).await;
+
+    let found_by = &context.config.node_name;
+    let due = missed().into_iter().map(|mark| DoubtMark { found_by: found_by.clone(), ..mark });
+    add_for_removed(context, facts, due.collect()).await;
 }
 
 /// Takes over the validly signed marks in `files`, except for those on present members. A clone has the same member

@@ -171,6 +171,8 @@ impl Monitor {
         let view = &self.inputs.view.clone();
         let voters = voters_of(facts);
 
+        context.agreement.update_record(|record| record.follow_cluster(&facts.cluster_id)).await;
+
         let before = witnesses::copy_count(context).await;
         let readings = Box::pin(revisions::read(context, facts)).await;
         witnesses::note_revisions(context, before, facts, &readings).await;
@@ -188,6 +190,7 @@ impl Monitor {
 
         marks::learn_from_others(context, view, &voters).await;
         marks::add_for_removed(context, facts, std::mem::take(&mut self.on_removal)).await;
+        Box::pin(marks::add_for_missed_removals(context, view, facts, &voters)).await;
         splits::learn_from_others(context, facts).await;
 
         self.act_on(facts, &proven, DataDifference::Ahead).await;
@@ -202,7 +205,7 @@ impl Monitor {
             }
         }
 
-        self.on_removal = marks::due_on_removal(context, facts, &voters);
+        self.on_removal = marks::due_on_removal(context, splits::open_split(context, facts).as_ref(), &voters);
         Box::pin(self.depose_marked_leader(facts)).await;
 
         let is_undisputed =

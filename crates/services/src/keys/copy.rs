@@ -206,7 +206,7 @@ fn plan_and_write(
         revert: request.revert,
         skipped_leased: listed(&plan.leased),
         skipped_changed: listed(&[plan.conflicts, summary.changed.clone()].concat()),
-        notes: plan.notes,
+        notes: snapshot.warning().into_iter().chain(plan.notes).collect(),
         summary,
         first,
     })

@@ -67,6 +67,11 @@ impl OpenSnapshot {
         &self.found.exact_name
     }
 
+    /// Returns the warning for anyone who copies this data, if it may be wrong.
+    pub(super) fn warning(&self) -> Option<String> {
+        self.found.warning.clone()
+    }
+
     /// Returns the source with which a client asks for the same data again.
     pub(super) fn key_source(&self) -> KeySource {
         KeySource { source: self.name().to_owned(), handle: self.handle.clone() }

@@ -164,10 +164,13 @@ async fn restore_from(
 
     if state.context.facts().is_ok_and(|facts| open_split(&state.context, &facts).is_some()) {
         plan.notes.push(
-            "the members differ in their data, and after this restore, the backups of the wrong side still count as \
-             good. To make them doubtful, remove the members of that side first"
+            "the members differ in their data, and after this restore, the recent backups of all sides stay disputed. \
+             If one side is right, remove the members of the other side instead"
                 .to_owned(),
         );
+    }
+    if let Some(previous) = source.provenance.point.as_ref().filter(|_| request.undo.is_some()) {
+        plan.prepend_notes(undo::split_warning(&state.context, &previous.timeline.cluster_id));
     }
 
     // The build may consume the file, so the backup is reviewed first.

@@ -15,12 +15,16 @@ use quorate_base::durable::{DirError, DirHandle};
 use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::job::{JobControl, blocking};
 use quorate_base::raft::LogPosition;
+use quorate_base::text::escape_control;
 use quorate_etcd::data_state;
+use quorate_plan::data_split::DisputedMember;
 use quorate_plan::membership::quorum;
+use quorate_plan::restore::note::{NoteKind, PlanNote};
 use quorate_plan::restore_vote::RestoreDecision;
 use quorate_recovery::export;
 use quorate_recovery::vote::{UNDO_EXPORT_FILE, VoteRecord};
 
+use crate::context::ServerContext;
 use crate::restore_all::error::RestoreAllError;
 use crate::restore_all::service::{OfferedSnapshot, RestoreService};
 use crate::restore_all::{fetch, prepare};
@@ -112,6 +116,19 @@ pub async fn export(service: &RestoreService, operation: &str, job: &JobControl)
     let offered = OfferedSnapshot { operation, path: path.clone() };
     *service.exported.lock() = Some(offered);
     Ok(path)
+}
+
+/// Returns a warning if the members of the cluster that an undo returns to had a split that nothing has settled.
+pub(super) fn split_warning(context: &ServerContext, cluster_id: &str) -> Option<PlanNote> {
+    let disputed = context.agreement.state.borrow().record.disputed_members(cluster_id);
+    let DisputedMember { mark, opponents } = disputed.first()?;
+    Some(NoteKind::DoubtfulBackup.note(escape_control(&format!(
+        "the data may be wrong, because the data of {} differed from the data of {} before the restore, and an undo \
+         gives every server the data of one side. To choose the side, run `quorate etcd-snapshot export` on the \
+         etcd-old-… directory of one of its servers, and restore that file",
+        mark.node,
+        opponents.join(" and ")
+    ))))
 }
 
 /// Finds the server with the newest data from before the restore, and returns the path of a local copy of its database.

@@ -72,6 +72,8 @@ pub(crate) struct AvailableSnapshot {
     pub exact_name: String,
     /// For a moment, the RFC 3339 time at which its revision was recorded.
     pub recorded: Option<String>,
+    /// Set if the data may be wrong, because it is doubtful or disputed.
+    pub warning: Option<String>,
     /// The temporary directory, if the snapshot was downloaded from S3.
     download: Option<ScratchDir>,
     pub source: SnapshotSource,
@@ -122,13 +124,16 @@ async fn make_available(service: &SnapshotService, name: &str, needs_key: bool) 
     let locator = manage::stores(service, BTreeMap::new())?.locator(false, |_| {});
     let resolved = locator.resolve(name, Box::pin(moments::flush(service))).await?;
     let exact_name = escape_control(&resolved.name());
+    let dispute = resolved.dispute_warning(&locator).await;
+    let warning = resolved.manifest().and_then(quorate_snapshot::doubt::warning).or(dispute);
+
     let options =
         FetchOptions { history: ReplayHistory::Kept, accepts_unopened: !needs_key, ..FetchOptions::default() };
     let scratch = |_| Ok(create_download_dir(service)?.into());
     let FetchedBackup { path, manifest, summary, source, scratch: download, .. } =
         resolved.fetch(&options, scratch).await?;
     let recorded = summary.and(manifest).map(|manifest| manifest.created);
-    Ok(AvailableSnapshot { path, exact_name, recorded, download, source })
+    Ok(AvailableSnapshot { path, exact_name, recorded, warning, download, source })
 }
 
 /// Reads a snapshot and reports its revision, key count and largest prefixes. If the request names a second snapshot,

@@ -215,7 +215,7 @@ impl Catalog {
     }
 
     /// Returns roughly when `point` was written, in Unix milliseconds.
-    fn written_ms(&self, point: &ArchivePoint) -> u64 {
+    pub(crate) fn written_ms(&self, point: &ArchivePoint) -> u64 {
         let restorable = self.graph.restorable(&self.facts, point);
         restorable.map_or_else(|| self.graph.summary(&point.timeline).last_ms, |found| found.time_ms)
     }

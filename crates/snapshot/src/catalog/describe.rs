@@ -120,12 +120,10 @@ impl Catalog {
         self.graph.newest(&self.facts, history)
     }
 
-    /// Like [`Self::shortfall`], for the result of [`Self::newest`]. It also reports if that state is disputed.
+    /// Like [`Self::shortfall`], for the result of [`Self::newest`].
     #[must_use]
     pub fn shortfall_of_newest(&self, history: &History, newest: &RestorablePoint, data: &str) -> Option<ErrorReport> {
-        self.shortfall(history, &newest.point, data)
-            .or_else(|| self.unreadable_shortfall(history, newest))
-            .or_else(|| Some(ErrorReport::of(&self.dispute_of_newest(newest)?)))
+        self.shortfall(history, &newest.point, data).or_else(|| self.unreadable_shortfall(history, newest))
     }
 
     /// Explains why `point`, which messages call `data`, is not the newest state of `history`. Returns `None` if

@@ -10,7 +10,9 @@ use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
 use quorate_plan::data_split::DisputedMember;
 use quorate_plan::doubt::DoubtMark;
 use quorate_plan::history::newest::RestorablePoint;
+use quorate_plan::snapshot_name;
 
+use crate::archive::listing::FoundSnapshot;
 use crate::catalog::Catalog;
 use crate::doubt;
 use crate::list::ListedSnapshot;
@@ -28,7 +30,8 @@ pub struct DisputedData {
 
 diagnostic!(DisputedData => CopiesDiffer(
     "compare the snapshots of the sides, or earlier snapshots, with `quorate etcd-snapshot diff`, and restore the right \
-     snapshot by its full name. To use this data anyway, pass --accept-loss to `quorate restore`"
+     snapshot by its full name. To use this data anyway, write it to a file with `quorate etcd-snapshot export`, and \
+     restore that file. If you ran `quorate restore`, you can add --accept-loss instead"
 ));
 
 impl Catalog {
@@ -51,7 +54,32 @@ impl Catalog {
         self.dispute_of_snapshot(&found.listed)
     }
 
-    pub(super) fn dispute_of_newest(&self, newest: &RestorablePoint) -> Option<DisputedData> {
+    /// Returns a warning if a snapshot that was copied without its manifest is doubtful or disputed. Only its `name`
+    /// shows which server took it, and when.
+    pub(crate) fn warning_for_copy(&self, name: &str) -> Option<String> {
+        let stem = snapshot_name::stem(name);
+        let original = self.snapshots.iter().find(|found| snapshot_name::stem(&found.listed.name) == stem);
+        if let Some(FoundSnapshot { listed, .. }) = original {
+            let dispute = self.dispute_of_snapshot(listed).map(|dispute| dispute.to_string());
+            return listed.manifest.as_ref().and_then(doubt::warning).or(dispute);
+        }
+
+        let seconds = snapshot_name::taken_at(name)?;
+        let created_ms = seconds.saturating_mul(1000);
+        let covers = |mark: &DoubtMark| {
+            stem.ends_with(&format!("-{}-{seconds}", mark.node)) && mark.covers_snapshot(0, created_ms)
+        };
+
+        // The server's later snapshots are from its next member.
+        let Some(mark) = self.facts.marks.iter().find(|mark| covers(mark) && created_ms <= mark.found_ms) else {
+            return self.dispute(covers).map(|dispute| dispute.to_string());
+        };
+        Some(escape_control(&format!("the data may be wrong, because it is from {}, which had wrong data", mark.node)))
+    }
+
+    /// Returns the dispute about the result of [`Self::newest`].
+    #[must_use]
+    pub fn dispute_of_newest(&self, newest: &RestorablePoint) -> Option<DisputedData> {
         match &newest.snapshot {
             Some(snapshot) => self.dispute_of_name(&snapshot.name),
             None => self.dispute_of_point(&newest.point),

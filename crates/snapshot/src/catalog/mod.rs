@@ -50,6 +50,7 @@ use quorate_base::error::{AppError, ErrorReport};
 use quorate_base::job::blocking;
 use quorate_base::secret::Secret;
 use quorate_base::text::escape_control;
+use quorate_config::s3::suspect_file;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::token;
 use quorate_plan::archive::index::{BaseSnapshot, StoredSegment};
@@ -66,6 +67,7 @@ use quorate_plan::history::record::{KnownRecord, RecordReason, SavedSettings, Tr
 use quorate_plan::history::served::ServedTimelines;
 use quorate_plan::snapshot_name::NamePrefix;
 use quorate_plan::snapshot_owner::SnapshotOwner;
+use quorate_plan::suspect_folder::SuspectFolder;
 use records::RecordFile;
 use stores::{BucketFiles, LocalFiles};
 
@@ -313,8 +315,23 @@ impl Catalog {
 
         let lineage = lineage_of(owner, &catalog.snapshots);
         catalog.viewer = Viewer::of(owner, &served::load(data), lineage, &catalog.graph);
+        if catalog.precedes_own_restore(data) {
+            catalog.viewer = Viewer { node: std::mem::take(&mut catalog.viewer.node), ..Viewer::default() };
+        }
         catalog.drop_strangers_from_ignored();
         catalog
+    }
+
+    /// Checks whether this is an earlier state of the folder that this server's cluster was restored from. No record
+    /// there links the two.
+    fn precedes_own_restore(&self, data: &DataDir) -> bool {
+        let (Some(archive), Some(own)) = (&self.bucket, &self.viewer.timeline) else { return false };
+        let target = archive.0.bucket.target();
+        let is_source = |record: SuspectFolder| record.bucket == target.bucket && record.folder == target.folder;
+
+        target.as_of_ms.is_some()
+            && self.graph.timelines().all(|timeline| timeline.cluster_id != own.cluster_id)
+            && suspect_file::load(data).is_some_and(is_source)
     }
 
     fn add_records(&mut self) {

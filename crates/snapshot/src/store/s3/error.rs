@@ -28,10 +28,7 @@ pub(super) struct CutOffDocument;
 pub(super) enum ForbiddenWrite {
     #[error("nothing can be written with --s3-as-of")]
     PastView,
-    #[error(
-        "this folder is not written to, because the cluster was restored from its earlier state. Choose another folder, \
-         or run: quorate backups confirm"
-    )]
+    #[error("this folder is not written to, because the cluster was restored from its earlier state")]
     SuspectFolder,
 }
 
@@ -83,6 +80,8 @@ pub enum S3ErrorKind {
     Full,
     /// An earlier state of the bucket was requested, but the store has not kept any.
     Unversioned,
+    /// quorate has not sent the request, because the folder may have forged backups.
+    SuspectFolder,
     Other,
 }
 
@@ -268,6 +267,9 @@ diagnostic! { S3Error {
     Self { kind: S3ErrorKind::Denied, remedy: Some(remedy), .. } => S3AccessDenied("{remedy}"),
     Self { kind: S3ErrorKind::OtherRegion(_), remedy: Some(remedy), .. } => S3WrongRegion("{remedy}"),
     Self { remedy: Some(remedy), .. } => S3RequestFailed("{remedy}"),
+    Self { kind: S3ErrorKind::SuspectFolder, .. } => S3RequestFailed(
+        "choose another folder. If nobody has tampered with this folder, run: quorate backups confirm"
+    ),
     Self { kind: S3ErrorKind::Unversioned, .. } => S3Unsupported(
         "check the name and the time. If versioning was off, only the current objects are left, which may be forged"
     ),
@@ -349,8 +351,12 @@ fn classify<E>(target: &S3Target, error: &SdkError<E, HttpResponse>) -> (S3Error
 where
     E: ProvideErrorMetadata + Error + 'static,
 {
-    if let Some(refused) = causes(error).find(|cause| cause.is::<ForbiddenWrite>()) {
-        return (S3ErrorKind::Other, refused.to_string());
+    if let Some(refused) = causes(error).find_map(|cause| cause.downcast_ref::<ForbiddenWrite>()) {
+        let kind = match refused {
+            ForbiddenWrite::PastView => S3ErrorKind::Other,
+            ForbiddenWrite::SuspectFolder => S3ErrorKind::SuspectFolder,
+        };
+        return (kind, refused.to_string());
     }
     if let Some(cut) = causes(error).find(|cause| cause.is::<CutOffDocument>()) {
         return (S3ErrorKind::InvalidResponse, cut.to_string());
