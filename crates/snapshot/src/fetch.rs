@@ -42,6 +42,8 @@ use crate::verify::{SnapshotUsage, VerifiedFile};
 
 /// How long the restore of a named file waits for the bucket, which it only needs to describe the file's history.
 const PROVENANCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Replaces `PROVENANCE_TIMEOUT` for a file without a manifest, which may not be from these stores at all.
+const COPY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a listing may take before the bucket is probed, and how long that probe may take.
 const PROBE_DELAY: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -564,8 +566,11 @@ impl ResolvedBackup {
         };
 
         // A bucket that has the snapshot responds, so its listing is worth waiting for, however slow it is.
-        let limit =
-            if matches!(located, LocatedSnapshot::Remote(_)) { std::time::Duration::MAX } else { PROVENANCE_TIMEOUT };
+        let limit = match (located, manifest) {
+            (LocatedSnapshot::Remote(_), _) => Duration::MAX,
+            (LocatedSnapshot::Local(_), Some(_)) => PROVENANCE_TIMEOUT,
+            (LocatedSnapshot::Local(_), None) => COPY_LOOKUP_TIMEOUT,
+        };
         let listed = tokio::select! {
             listed = tokio::time::timeout(limit, Box::pin(listing)) => listed.ok().and_then(Result::ok),
             () = Box::pin(locator.bucket_is_silent()), if matches!(located, LocatedSnapshot::Local(_)) => None,

@@ -8,7 +8,7 @@ use quorate_base::clock;
 use quorate_base::error::{AppError, AppExitCode, ErrorCode, diagnostic};
 use quorate_config::Config;
 use quorate_config::RawOptions;
-use quorate_config::s3::suspect_file;
+use quorate_config::s3::{S3Config, suspect_file};
 use quorate_etcd::cluster::record_file;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::at_risk::{DAMAGE_CAUSE, DataAtRisk, RiskExtent};
@@ -157,11 +157,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     let context = SnapshotContext::load(&config, &given, dir)?;
     if let Some(BackupsVerb::Confirm(ConfirmArgs { yes })) = &args.verb
         && let Some(folder) = suspect_file::load(&config.data())
-        && context
-            .stores
-            .s3
-            .target()
-            .map_or(!folder.is_confirmed, |target| folder.forbids(&target.bucket, &target.folder))
+        && is_meant(&folder, &context.stores.s3)
     {
         return confirm_folder(&config, folder, *yes);
     }
@@ -316,6 +312,15 @@ fn abandon(context: &SnapshotContext, catalog: &Catalog, args: &AbandonArgs) -> 
 
     store_record(context, catalog, &file)?;
     Ok(output::print_stdout(&format!("abandoned the timeline {timeline} in favor of {kept}\n"))?)
+}
+
+/// Checks whether `confirm` refers to `folder`, and not to a move. A machine on which only a restore has run may have
+/// no settings for the bucket.
+fn is_meant(folder: &SuspectFolder, s3: &S3Config) -> bool {
+    if !s3.is_configured() {
+        return !folder.is_confirmed;
+    }
+    s3.target().is_ok_and(|target| folder.forbids(&target.bucket, &target.folder))
 }
 
 /// Lets the cluster use a folder again that it was restored from with `--s3-as-of`.

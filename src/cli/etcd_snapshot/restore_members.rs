@@ -235,7 +235,7 @@ impl MembersBuild {
         let previous = suspect_file::load(&data);
         let avoided = suspect.map(|folder| avoid_on_this_machine(&builder.config, folder)).transpose()?.flatten();
         let published = builder.publish(draft, &entries);
-        if published.is_err() && avoided.is_some() {
+        if published.is_err() && avoided.is_some() && !names.iter().any(|name| out.join(name).exists()) {
             // If this fails too, the status reports the record.
             let _ = suspect_file::replace(&data, previous.as_ref());
         }

@@ -12,7 +12,7 @@ use super::wrong_data::{
 };
 use crate::archive::{json, put, revision};
 use crate::kit::divergence::change_value;
-use crate::kit::{Cluster, Etcd, Node, Writer, eventually, fake_etcd};
+use crate::kit::{Cluster, Etcd, Node, Ran, Writer, eventually, fake_etcd};
 
 const ETCD_CHECK: [&str; 2] =
     ["--etcd-arg=experimental-compact-hash-check-enabled=true", "--etcd-arg=experimental-compact-hash-check-time=1s"];
@@ -170,6 +170,14 @@ fn replaced_copy_of_a_damaged_leader_convicts_nobody() {
     check_copy_of_damaged_leader(true);
 }
 
+/// Sends the request with which the dashboard previews a copy of the keys in `snapshot`.
+fn preview_in_dashboard(node: &Node, snapshot: &str) -> Ran {
+    let request = serde_json::json!({ "source": snapshot, "prefix": "/app/", "overwrite": true });
+    let mut curl = std::process::Command::new("curl");
+    curl.args(["-s", "--noproxy", "*", "--unix-socket"]).arg(node.server_dir().join("quorate.sock"));
+    Ran::of(&curl.args(["http://localhost/v1/keys/copy-back", "-d", &request.to_string()]).output().unwrap())
+}
+
 /// A restore ends a split without showing which side was wrong, so no later command may choose a side silently.
 #[test]
 fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
@@ -215,6 +223,7 @@ fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
     for ran in [
         plan(&[&damaged]),
         plan(&["--undo"]),
+        preview_in_dashboard(wrong, &damaged),
         cluster[0].quorate(&["restore", &copied, "--dry-run"]),
         wrong.quorate(&["etcd-snapshot", "export", &retired, &format!("{export}.old")]),
         wrong.quorate(&["etcd-snapshot", "copy-back", &retired, "--prefix", "/app/", "--dry-run"]),

@@ -15,7 +15,7 @@ use quorate_plan::agreement::DataDifference;
 use quorate_plan::data_split::DataSplit;
 use quorate_plan::doubt::{AgreedPoint, CompactionHash, DoubtMark, agreed_compaction, difference_of};
 use quorate_plan::health::WrongMember;
-use quorate_plan::membership::{ListedMember, node_name};
+use quorate_plan::membership::{ListedMember, node_name, quorum};
 use quorate_snapshot::catalog::records::{self, RecordFile};
 use tokio::time::timeout;
 
@@ -207,28 +207,33 @@ pub(super) async fn add_for_removed(context: &ServerContext, facts: &MemberHealt
 }
 
 /// Marks the members that have left an open split while this server was not watching, because it was restarting.
+/// Returns false if that cannot be decided yet, so that the split has to stay in the record.
 pub(super) async fn add_for_missed_removals(
     context: &ServerContext,
     view: &ViewService,
     facts: &MemberHealth,
     voters: &[ListedMember],
-) {
+) -> bool {
     let missed = || {
         let disputed = context.agreement.state.borrow().record.disputed_members(&facts.cluster_id);
         let is_removed = |mark: &DoubtMark| facts.member_list.iter().all(|member| member.id != mark.member_id);
         disputed.into_iter().map(|member| member.mark).filter(is_removed).collect::<Vec<_>>()
     };
     if missed().is_empty() {
-        return;
+        return true;
     }
 
     // The other servers may have settled the split meanwhile, and then replaced a healthy member.
     view.fresh().await;
     learn_from_others(context, view, voters).await;
+    if context.agreement.reports_of(&context.member_name, voters).len() < quorum(voters.len()) {
+        return false;
+    }
 
     let found_by = &context.config.node_name;
     let due = missed().into_iter().map(|mark| DoubtMark { found_by: found_by.clone(), ..mark });
     add_for_removed(context, facts, due.collect()).await;
+    true
 }
 
 /// Takes over the validly signed marks in `files`, except for those on present members. A clone has the same member

@@ -190,8 +190,9 @@ impl Monitor {
 
         marks::learn_from_others(context, view, &voters).await;
         marks::add_for_removed(context, facts, std::mem::take(&mut self.on_removal)).await;
-        Box::pin(marks::add_for_missed_removals(context, view, facts, &voters)).await;
-        splits::learn_from_others(context, facts).await;
+        if Box::pin(marks::add_for_missed_removals(context, view, facts, &voters)).await {
+            splits::learn_from_others(context, facts).await;
+        }
 
         self.act_on(facts, &proven, DataDifference::Ahead).await;
         // A hash cannot show in which direction the revisions differ, so wait until that is proven.

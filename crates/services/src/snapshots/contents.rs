@@ -72,7 +72,7 @@ pub(crate) struct AvailableSnapshot {
     pub exact_name: String,
     /// For a moment, the RFC 3339 time at which its revision was recorded.
     pub recorded: Option<String>,
-    /// Set if the data may be wrong, because it is doubtful or disputed.
+    /// Set if the data is doubtful or disputed. It is only looked up for [`SnapshotPurpose::CopyKeys`].
     pub warning: Option<String>,
     /// The temporary directory, if the snapshot was downloaded from S3.
     download: Option<ScratchDir>,
@@ -110,12 +110,26 @@ pub(crate) fn with_key_hint(failure: AppError, name: &str) -> AppError {
     failure.to_report().with_next(with_given_flags(&next)).into()
 }
 
-/// Finds a snapshot that is going to be opened. It is not downloaded if no key here opens it.
+/// Finds a snapshot whose keys are going to be browsed. It is not downloaded if no key here opens it.
 pub(crate) async fn find_or_download(service: &SnapshotService, name: &str) -> Result<AvailableSnapshot, AppError> {
-    make_available(service, name, true).await
+    make_available(service, name, SnapshotPurpose::CopyKeys).await
 }
 
-async fn make_available(service: &SnapshotService, name: &str, needs_key: bool) -> Result<AvailableSnapshot, AppError> {
+/// Why a snapshot is made available.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SnapshotPurpose {
+    /// The file is useful even if no key here opens it.
+    HandleFile,
+    Inspect,
+    /// Its keys are browsed, and may be written to the cluster.
+    CopyKeys,
+}
+
+async fn make_available(
+    service: &SnapshotService,
+    name: &str,
+    purpose: SnapshotPurpose,
+) -> Result<AvailableSnapshot, AppError> {
     let name = if is_moment(name) { &parse_utc_moment(name)?.to_string() } else { name };
     // Reject paths, because a remote client must not read arbitrary files on this node.
     if name.is_empty() || name.contains('/') {
@@ -124,11 +138,16 @@ async fn make_available(service: &SnapshotService, name: &str, needs_key: bool) 
     let locator = manage::stores(service, BTreeMap::new())?.locator(false, |_| {});
     let resolved = locator.resolve(name, Box::pin(moments::flush(service))).await?;
     let exact_name = escape_control(&resolved.name());
-    let dispute = resolved.dispute_warning(&locator).await;
-    let warning = resolved.manifest().and_then(quorate_snapshot::doubt::warning).or(dispute);
 
-    let options =
-        FetchOptions { history: ReplayHistory::Kept, accepts_unopened: !needs_key, ..FetchOptions::default() };
+    // This can take a listing of the bucket.
+    let mut warning = None;
+    if purpose == SnapshotPurpose::CopyKeys {
+        let dispute = resolved.dispute_warning(&locator).await;
+        warning = resolved.manifest().and_then(quorate_snapshot::doubt::warning).or(dispute);
+    }
+
+    let accepts_unopened = purpose == SnapshotPurpose::HandleFile;
+    let options = FetchOptions { history: ReplayHistory::Kept, accepts_unopened, ..FetchOptions::default() };
     let scratch = |_| Ok(create_download_dir(service)?.into());
     let FetchedBackup { path, manifest, summary, source, scratch: download, .. } =
         resolved.fetch(&options, scratch).await?;
@@ -147,9 +166,9 @@ async fn read_contents(service: &SnapshotService, request: ContentsRequest) -> R
     let _turn = service.reading.lock().await;
     remove_stale_downloads(service).await?;
 
-    let found = find_or_download(service, &request.name).await?;
+    let found = make_available(service, &request.name, SnapshotPurpose::Inspect).await?;
     let other = match request.with {
-        Some(name) => match find_or_download(service, &name).await {
+        Some(name) => match make_available(service, &name, SnapshotPurpose::Inspect).await {
             Ok(other) => Some((other, name)),
             Err(failure) => {
                 found.close().await;
@@ -226,7 +245,7 @@ fn compare(first: &SnapshotFile, second: &SnapshotFile, with: String) -> Result<
 /// Opens a snapshot file as it is stored, without decompressing it.
 pub async fn open(service: &Arc<SnapshotService>, name: &str) -> Result<File, AppError> {
     let _turn = service.reading.lock().await;
-    let found = make_available(service, name, false).await?;
+    let found = make_available(service, name, SnapshotPurpose::HandleFile).await?;
     // A download from S3 is deleted when this function returns, but stays readable through the open file.
     let opened = blocking(move || File::open(&found.path).map_err(system_error("read the snapshot"))).await?;
     Ok(opened?)
@@ -237,7 +256,9 @@ pub async fn open(service: &Arc<SnapshotService>, name: &str) -> Result<File, Ap
 pub async fn verify(service: &Arc<SnapshotService>, name: &str) -> Result<VerifyResponse, AppError> {
     let _turn = service.reading.lock().await;
     remove_stale_downloads(service).await?;
-    let found = make_available(service, name, false).await.map_err(|failure| with_key_hint(failure, name))?;
+    let found = make_available(service, name, SnapshotPurpose::HandleFile)
+        .await
+        .map_err(|failure| with_key_hint(failure, name))?;
 
     let service = Arc::clone(service);
     // A download has no manifest next to it, but has already been compared with the manifest in the bucket.

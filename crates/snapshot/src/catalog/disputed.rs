@@ -70,11 +70,13 @@ impl Catalog {
             stem.ends_with(&format!("-{}-{seconds}", mark.node)) && mark.covers_snapshot(0, created_ms)
         };
 
-        // The server's later snapshots are from its next member.
-        let Some(mark) = self.facts.marks.iter().find(|mark| covers(mark) && created_ms <= mark.found_ms) else {
-            return self.dispute(covers).map(|dispute| dispute.to_string());
-        };
-        Some(escape_control(&format!("the data may be wrong, because it is from {}, which had wrong data", mark.node)))
+        // A marked server's later snapshots are from its next member.
+        let marked = self.facts.marks.iter().find(|mark| covers(mark) && created_ms <= mark.found_ms);
+        let node = marked.map(|mark| escape_control(&mark.node)).or_else(|| Some(self.dispute(covers)?.node))?;
+        Some(format!(
+            "the data may be wrong, because the file's name suggests that it is from {node} while its data differed \
+             from another member's data"
+        ))
     }
 
     /// Returns the dispute about the result of [`Self::newest`].
