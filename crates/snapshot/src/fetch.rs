@@ -495,7 +495,11 @@ impl ResolvedBackup {
 
     /// Returns a warning if the data is from the period that a restore with `--s3-as-of` has left out.
     fn intrusion_note(&self, data: &DataDir) -> Option<String> {
-        let record = suspect_file::load(data).filter(|record| !record.is_confirmed && self.past_view.is_none())?;
+        if self.past_view.is_some() {
+            return None;
+        }
+
+        let record = suspect_file::load(data).filter(|record| !record.is_confirmed)?;
         let time_ms = match &self.data {
             ResolvedData::Moment { reader, point } => reader.catalog.written_ms(point),
             ResolvedData::Snapshot { .. } => listed_from(self.manifest()?).created.saturating_mul(1000),

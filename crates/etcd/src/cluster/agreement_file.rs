@@ -1,9 +1,8 @@
 //! Reads and updates `server/agreement.json`, in which a server remembers when its member last agreed with a quorum,
 //! whether that member is a copy, and which members have had wrong data.
 //!
-//! If the file is lost, the server learns the marks again from its backups and from the other servers. It would then
-//! doubt more of its own backups than necessary, but never fewer. If the file is unreadable, the member counts as a
-//! copy.
+//! If the file is lost, the server learns the marks again from its backups and from the other servers. It may then mark
+//! more of its own backups as doubtful than necessary. If the file is unreadable, the member counts as a copy.
 
 use std::path::PathBuf;
 

@@ -169,7 +169,9 @@ async fn restore_from(
                 .to_owned(),
         );
     }
-    if let Some(previous) = source.provenance.point.as_ref().filter(|_| request.undo.is_some()) {
+    if request.undo.is_some()
+        && let Some(previous) = &source.provenance.point
+    {
         plan.prepend_notes(undo::split_warning(&state.context, &previous.timeline.cluster_id));
     }
 

@@ -1,7 +1,7 @@
 //! Finds the backups from a period in which the members had different data, and no quorum has shown which were wrong.
 //!
-//! Such a backup may be the only right one, so it is listed and retained as usual. It is only never restored without a
-//! warning, and never chosen for a restore unless the operator accepts that.
+//! Such a backup may be the only right one, so it is listed and retained as usual. A restore warns if the operator
+//! has named it, and needs the operator's consent to choose it.
 
 use quorate_base::error::diagnostic;
 use quorate_base::text::escape_control;
