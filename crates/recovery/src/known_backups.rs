@@ -14,6 +14,7 @@ use quorate_base::text::{escape_control, format_ago};
 use quorate_base::{clock, log_failure, shell};
 use quorate_config::Config;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::doubt::DoubtMark;
 use quorate_plan::history::record::RecordReason;
 use quorate_plan::initial_backup::InitialBackup;
 use quorate_plan::snapshot_owner::SnapshotOwner;
@@ -303,6 +304,11 @@ pub async fn point_before(config: &Config, data: &DataDir, operation: &str, data
     let cluster_id = retired::read_record(&held.dir).ok()??.cluster_id;
     let timeline = locator(config, data).local_catalog().await.ok()?.graph.placement.timeline_at(&cluster_id, u64::MAX);
     Some(ArchivePoint { timeline, revision: build::last_revision(&File::open(database).ok()?).ok()? })
+}
+
+/// Returns the marks that are stored with this server's backups, or in its own record.
+pub async fn local_marks(config: &Config, data: &DataDir) -> Vec<DoubtMark> {
+    locator(config, data).local_catalog().await.map(|catalog| catalog.facts.marks.clone()).unwrap_or_default()
 }
 
 /// Returns the advice for a former member without data, in case the other members have lost their data too.

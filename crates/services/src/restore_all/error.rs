@@ -39,6 +39,8 @@ pub enum RestoreAllError {
     UnknownOperation { operation: String },
     #[error("the data from before the restore {operation} is no longer on this server")]
     NoDataFromBefore { operation: String },
+    #[error("an undo could give every server the wrong data: {why}")]
+    PreviousDataDiffers { why: String },
     #[error("the restore {operation} was not completed, so the previous data is in use")]
     NothingToUndo { operation: String },
     #[error("the restore {operation} was started on {node}, and only that server has the previous data")]
@@ -107,6 +109,11 @@ diagnostic! { RestoreAllError {
     Self::NotOrderedHere => OperationUnknown(
         verbatim("run this command on the server that ran the restore. To list the previous data on that server: \
              quorate status")
+    ),
+    Self::PreviousDataDiffers { .. } => CopiesDiffer(
+        verbatim("if a server is down, start it and try again. Otherwise, write each server's etcd-old-… directory to \
+             a file with `quorate etcd-snapshot export DIRECTORY FILE`, compare the files with `quorate etcd-snapshot \
+             diff ./FILE1 ./FILE2`, and restore the right file")
     ),
     Self::NoDataFromBefore { .. } => NoEarlierData(
         "restore the newest snapshot from before that restore. To list the snapshots: quorate etcd-snapshot ls. The \

@@ -169,11 +169,6 @@ async fn restore_from(
                 .to_owned(),
         );
     }
-    if request.undo.is_some()
-        && let Some(previous) = &source.provenance.point
-    {
-        plan.prepend_notes(undo::split_warning(&state.context, &previous.timeline.cluster_id));
-    }
 
     // The build may consume the file, so the backup is reviewed first.
     let review = contents::review(state, request, source).await?;

@@ -2,7 +2,7 @@
 //!
 //! Each server has kept its own previous data, and any one copy may lack acknowledged writes. However, within any
 //! majority of the servers, the copy with the newest last log entry contains all of them. The undo therefore compares
-//! the copies and restores that one.
+//! the copies and restores that one. A copy does not count if its member was marked, or was on one side of a split.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,17 +12,16 @@ use quorate_api::endpoints;
 use quorate_api::restore_all::{RestoreOperationRequest, RetiredDataResponse, UndoableRestore};
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::{DirError, DirHandle};
-use quorate_base::error::{AppError, ErrorReport};
+use quorate_base::error::AppError;
 use quorate_base::job::{JobControl, blocking};
 use quorate_base::raft::LogPosition;
 use quorate_base::text::escape_control;
 use quorate_etcd::data_state;
 use quorate_plan::data_split::DisputedMember;
 use quorate_plan::membership::quorum;
-use quorate_plan::restore::note::{NoteKind, PlanNote};
 use quorate_plan::restore_vote::RestoreDecision;
-use quorate_recovery::export;
 use quorate_recovery::vote::{UNDO_EXPORT_FILE, VoteRecord};
+use quorate_recovery::{export, known_backups, retired};
 
 use crate::context::ServerContext;
 use crate::restore_all::error::RestoreAllError;
@@ -57,7 +56,7 @@ pub async fn undoable(service: &RestoreService) -> Result<Vec<UndoableRestore>, 
     let data = service.context.data.clone();
     blocking(move || {
         let mut restores = Vec::new();
-        for (index, old) in quorate_recovery::retired::list(&data).into_iter().enumerate() {
+        for (index, old) in retired::list(&data).into_iter().enumerate() {
             let Some(operation) = old.operation else { continue };
             let record = VoteRecord::find(&data, &operation)?;
             let Some(record) = record.filter(|record| record.voter.decided == Some(RestoreDecision::Commit)) else {
@@ -75,9 +74,13 @@ pub async fn undoable(service: &RestoreService) -> Result<Vec<UndoableRestore>, 
     .await?
 }
 
-/// Opens the `member` directory of the data that the restore retired on this server.
+/// Opens the `member` directory of the data that the restore retired on this server, unless that data may be wrong.
 fn open_retired_member(data: &DataDir, record: VoteRecord) -> Result<DirHandle, AppError> {
     let VoteRecord { operation, retired, .. } = record;
+    if let Some(why) = retired.as_ref().and_then(|path| retired::wrong_data_warning(data, path)) {
+        return Err(RestoreAllError::PreviousDataDiffers { why }.into());
+    }
+
     match retired.map(|path| export::retired_member(data, &path)) {
         None | Some(Err(DirError::Missing(_))) => Err(RestoreAllError::NoDataFromBefore { operation }.into()),
         Some(found) => Ok(found?),
@@ -87,7 +90,7 @@ fn open_retired_member(data: &DataDir, record: VoteRecord) -> Result<DirHandle, 
 /// Returns the position of the last log entry in this server's data from before the restore.
 ///
 /// # Errors
-/// Fails if that data is gone or its WAL cannot be read.
+/// Fails if that data is gone or may be wrong, or if its WAL cannot be read.
 pub async fn retired_log_end(service: &RestoreService, operation: &str) -> Result<RetiredDataResponse, AppError> {
     let record = find_committed(service, operation).await?;
     let data = service.context.data.clone();
@@ -102,7 +105,7 @@ pub async fn retired_log_end(service: &RestoreService, operation: &str) -> Resul
 /// undo. Returns the file's path. Call this on a thread that may block.
 ///
 /// # Errors
-/// Fails if that data is gone, or if etcd does not run on a copy of it.
+/// Fails if that data is gone or may be wrong, or if etcd does not run on a copy of it.
 pub async fn export(service: &RestoreService, operation: &str, job: &JobControl) -> Result<PathBuf, AppError> {
     let record = find_committed(service, operation).await?;
     let context = &service.context;
@@ -118,17 +121,28 @@ pub async fn export(service: &RestoreService, operation: &str, job: &JobControl)
     Ok(path)
 }
 
-/// Returns a warning if the members of the cluster that an undo returns to had a split that nothing has settled.
-pub(super) fn split_warning(context: &ServerContext, cluster_id: &str) -> Option<PlanNote> {
-    let disputed = context.agreement.state.borrow().record.disputed_members(cluster_id);
-    let DisputedMember { mark, opponents } = disputed.first()?;
-    Some(NoteKind::DoubtfulBackup.note(escape_control(&format!(
-        "the data may be wrong, because the data of {} differed from the data of {} before the restore, and an undo \
-         gives every server the data of one side. To choose the side, run `quorate etcd-snapshot export` on the \
-         etcd-old-… directory of one of its servers, and restore that file",
-        mark.node,
-        opponents.join(" and ")
-    ))))
+/// Returns the servers whose members were marked when the restore `operation` replaced them. Those servers may have
+/// lost their records, or may run an earlier version that offers its data regardless.
+///
+/// # Errors
+/// Fails if the members had a split that nothing has settled.
+async fn marked_servers(context: &ServerContext, operation: &str) -> Result<Vec<String>, AppError> {
+    let data = context.data.clone();
+    let operation = operation.to_owned();
+    let read_record = move || retired::read_record(&retired::find(&data, Some(&operation)).ok()??.1.dir).ok()?;
+    let Some(previous) = blocking(read_record).await? else { return Ok(Vec::new()) };
+
+    let disputed = context.agreement.state.borrow().record.disputed_members(&previous.cluster_id);
+    if let Some(DisputedMember { mark, opponents }) = disputed.first() {
+        let why = format!("the data of {} differed from the data of {}", mark.node, opponents.join(" and "));
+        return Err(RestoreAllError::PreviousDataDiffers { why: escape_control(&why) }.into());
+    }
+
+    // A repaired server has kept its name, but has a new member.
+    let mut marks = known_backups::local_marks(&context.config, &context.data).await;
+    marks.extend(context.agreement.marks());
+    marks.retain(|mark| previous.servers.iter().any(|server| mark.is_about(&previous.cluster_id, &server.member_id)));
+    Ok(marks.into_iter().map(|mark| mark.node).collect())
 }
 
 /// Finds the server with the newest data from before the restore, and returns the path of a local copy of its database.
@@ -147,8 +161,21 @@ pub(super) async fn fetch_newest_previous_data(
     let VoteRecord { operation, participants, members, .. } = find_committed(service, operation).await?;
 
     let request = RestoreOperationRequest { operation: operation.clone() };
-    let own = retired_log_end(service, &operation).await;
+    let marked = marked_servers(&service.context, &operation).await?;
+    let unless_marked = |node: &String, answer| {
+        if !marked.contains(node) {
+            return answer;
+        }
+        let why = format!("the data of {} differed from the data of a quorum", escape_control(node));
+        Err(AppError::from(RestoreAllError::PreviousDataDiffers { why }))
+    };
+
+    let own = unless_marked(&service.context.config.node_name, retired_log_end(service, &operation).await);
     let answers = service.post_to_others(&participants, endpoints::RETIRED_DATA, &request).await?;
+    let answers: Vec<_> = answers
+        .into_iter()
+        .map(|(node, answer)| (node.clone(), unless_marked(&node, answer.map_err(AppError::from))))
+        .collect();
 
     let mut newest: (Option<LogPosition>, Option<&str>) = (own.as_ref().ok().and_then(|own| own.last_entry), None);
     // Some servers may have no previous data, because they are gone or have since rejoined as new members.
@@ -159,7 +186,7 @@ pub(super) async fn fetch_newest_previous_data(
         let failure = answers.iter().find_map(|(node, answer)| Some((node, answer.as_ref().err()?)));
         let (node, error) =
             failure.ok_or_else(|| RestoreAllError::NoDataFromBefore { operation: operation.clone() })?;
-        let report = Box::new(ErrorReport::of(error));
+        let report = Box::new(error.to_report());
         return Err(RestoreAllError::NotPrepared { node: node.clone(), report }.into());
     }
 
