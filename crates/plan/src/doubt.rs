@@ -92,6 +92,12 @@ impl DoubtMark {
         self.is_recent(created_ms) && self.is_unproven(revision, created_ms.saturating_add(MANIFEST_PRECISION_MS))
     }
 
+    /// Checks whether a snapshot of the marked member can be doubtful, if it was taken at some time after `after_ms`.
+    #[must_use]
+    pub fn may_cover_snapshot(&self, revision: i64, after_ms: u64) -> bool {
+        self.is_recent(after_ms) && self.agreed.is_none_or(|agreed| revision >= agreed.revision)
+    }
+
     /// Checks whether a segment of any server is from the period that this mark is about.
     fn is_in_period(&self, name: &SegmentName) -> bool {
         name.timeline.cluster_id == self.cluster_id
@@ -225,6 +231,21 @@ mod tests {
             (None, 1, 100_000, false),
         ] {
             assert_eq!(mark(agreed, 50).covers_snapshot(revision, ms(second)), is_doubtful, "{revision} {second}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn doubtful_snapshot_is_suspected_without_its_time(
+            revision in 20..40i64,
+            second in 0..200_000i64,
+            after in 0..200_000i64,
+        ) {
+            let mark = mark(Some(20), 50);
+            let is_doubtful = mark.covers_snapshot(revision, ms(second));
+            prop_assert!(!is_doubtful || mark.may_cover_snapshot(revision, ms(after.min(second))));
+            prop_assert!(!mark.may_cover_snapshot(19, ms(after)));
+            prop_assert!(!mark.may_cover_snapshot(revision, ms(100_000)));
         }
     }
 

@@ -5,6 +5,7 @@
 //! unknown.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use quorate_api::client::{ClientTls, ControlCredentials};
@@ -26,7 +27,8 @@ use quorate_plan::restore::check_target;
 use quorate_plan::restore::hazards::{
     BackupReview, BackupStanding, Kinship, KinshipEvidence, RestoreTarget, RestoredContents,
 };
-use quorate_snapshot::catalog::served;
+use quorate_snapshot::catalog::{Catalog, served};
+use quorate_snapshot::file;
 use quorate_snapshot::inspect::summary::DatabaseSummary;
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::protection::keyring::BackupKeys;
@@ -114,8 +116,8 @@ pub async fn review(backup: &ReviewedBackup<'_>, values: impl Future<Output = Op
     if evidence.backup_id.is_none()
         && let Some(cluster_id) = values.cluster_id()
     {
-        let doubt = standing.doubt.take();
-        standing = BackupStanding { doubt, ..standing_in_stores(backup.locator, &cluster_id, values.revision).await };
+        let stored = standing_in_stores(backup.locator, &cluster_id, values.revision).await;
+        standing = BackupStanding { doubt: standing.doubt.or(stored.doubt), ..stored };
         evidence.is_in_own_history = standing.is_in_own_history;
         evidence.backup_id = Some(cluster_id);
     }
@@ -177,6 +179,17 @@ async fn standing_in_stores(locator: &SnapshotLocator, cluster_id: &str, revisio
         Ok(Err(_)) | Err(_) => locator.local_catalog().await,
     };
     catalog.map(|catalog| catalog.standing_of_copy(cluster_id, revision)).unwrap_or_default()
+}
+
+/// Returns a warning if the snapshot at `path`, which has no manifest, may be from a member with wrong data. It is for
+/// the commands that copy keys, which need no full [`review`]. It never waits for the bucket.
+pub async fn warning_without_manifest(locator: &SnapshotLocator, path: &Path) -> Option<String> {
+    // Reading the snapshot is slow, and the members of most clusters have never differed.
+    let catalog = locator.local_catalog().await.ok().filter(Catalog::knows_of_differences)?;
+
+    let path = path.to_path_buf();
+    let values = blocking(move || StoredValues::read(&file::open(&path).ok()?).ok()).await.ok()??;
+    catalog.standing_of_copy(&values.cluster_id()?, values.revision).doubt
 }
 
 /// Reports data that this server's last restore has discarded, before the backups have a record of that restore.

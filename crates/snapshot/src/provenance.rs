@@ -204,12 +204,14 @@ impl Catalog {
     /// Returns the standing of a snapshot without a manifest, whose keys name the cluster `cluster_id`.
     #[must_use]
     pub fn standing_of_copy(&self, cluster_id: &str, revision: i64) -> BackupStanding {
+        let doubt = self.warning_for_revision(cluster_id, revision);
+
         // Right after a restore, the keys still name the previous cluster, which has never reached their revision.
         let timeline = Timeline::first(cluster_id);
         if revision > self.graph.summary(&timeline).last_revision {
-            return BackupStanding::default();
+            return BackupStanding { doubt, ..BackupStanding::default() };
         }
-        self.standing(&ArchivePoint { timeline, revision }, NamedAs::default())
+        BackupStanding { doubt, ..self.standing(&ArchivePoint { timeline, revision }, NamedAs::default()) }
     }
 
     /// Returns false if a restore in `history` had a source without a manifest, which may have been any earlier data.

@@ -495,6 +495,17 @@ impl SnapshotContext {
         let FetchedBackup { path, manifest, shown, summary, notes, source, copy, scratch, .. } = fetched;
         let origin = BackupOrigin::new(exact_name, shown.clone(), summary, manifest.as_ref(), &provenance);
         provenance.manifest = manifest.clone().map(Box::new);
+
+        // The commands that copy keys have no review, which would show this warning.
+        if request.refuses_uncertain {
+            let mut warning = provenance.standing.doubt.clone();
+            if warning.is_none() && manifest.is_none() {
+                warning = block_on(review::warning_without_manifest(&locator, &path))?;
+            }
+            if let Some(warning) = warning {
+                output::print_stderr(&format!("quorate: warning: {}\n", escape_control(&warning)));
+            }
+        }
         provenance.standing.doubt = provenance.standing.doubt.take().or(doubt);
 
         let mut notes = [provenance.notes.clone(), notes].concat();
@@ -545,16 +556,14 @@ impl SnapshotContext {
         }
 
         // The replay of a moment has its own warning about disputed data.
-        let mut notes = Vec::new();
+        let mut provenance = Provenance { host_files: resolved.host_files.clone(), ..Provenance::default() };
         if request.refuses_uncertain {
             match resolved.snapshot() {
                 None => resolved.provenance(locator).await.refuse_uncertain()?,
-                Some(_) => notes.extend(resolved.dispute_warning(locator).await),
+                Some(_) => provenance.standing.doubt = resolved.dispute_warning(locator).await,
             }
         }
-
-        let host_files = resolved.host_files.clone();
-        Ok((resolved, Provenance { notes, host_files, ..Provenance::default() }))
+        Ok((resolved, provenance))
     }
 
     /// Collects the facts for the warnings about `backup`, which is open as `file`.

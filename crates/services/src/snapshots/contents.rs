@@ -151,6 +151,10 @@ async fn make_available(
     let scratch = |_| Ok(create_download_dir(service)?.into());
     let FetchedBackup { path, manifest, summary, source, scratch: download, .. } =
         resolved.fetch(&options, scratch).await?;
+    if purpose == SnapshotPurpose::CopyKeys && manifest.is_none() && warning.is_none() {
+        warning = quorate_recovery::review::warning_without_manifest(&locator, &path).await;
+    }
+
     let recorded = summary.and(manifest).map(|manifest| manifest.created);
     Ok(AvailableSnapshot { path, exact_name, recorded, warning, download, source })
 }

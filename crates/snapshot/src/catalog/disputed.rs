@@ -35,6 +35,12 @@ diagnostic!(DisputedData => CopiesDiffer(
 ));
 
 impl Catalog {
+    /// Checks whether any member has been marked, or has been on one side of a split.
+    #[must_use]
+    pub fn knows_of_differences(&self) -> bool {
+        !self.facts.marks.is_empty() || self.settings_records.iter().any(|known| known.record.disputed.is_some())
+    }
+
     /// Returns the dispute about the first member for whose mark `covers` is true.
     fn dispute(&self, covers: impl Fn(&DoubtMark) -> bool) -> Option<DisputedData> {
         let records = self.settings_records.iter().map(|known| &known.record);
@@ -76,6 +82,24 @@ impl Catalog {
         Some(format!(
             "the data may be wrong, because the file's name suggests that it is from {node} while its data differed \
              from another member's data"
+        ))
+    }
+
+    /// Returns a warning if a snapshot without a manifest may be doubtful or disputed, whatever it is called. Its keys
+    /// only show its cluster and its `revision`, and not which member it is from.
+    pub(crate) fn warning_for_revision(&self, cluster_id: &str, revision: i64) -> Option<String> {
+        let manifests =
+            self.snapshots.iter().filter_map(|found| Some((found.listed.manifest.as_ref()?, &found.listed)));
+        let earlier =
+            manifests.filter(|(manifest, _)| manifest.cluster_id == cluster_id && manifest.revision < revision);
+        let after_ms = earlier.map(|(_, listed)| listed.created.saturating_mul(1000)).max().unwrap_or(0);
+        let covers = |mark: &DoubtMark| mark.cluster_id == cluster_id && mark.may_cover_snapshot(revision, after_ms);
+
+        let marked = self.facts.marks.iter().find(|mark| covers(mark));
+        let node = marked.map(|mark| escape_control(&mark.node)).or_else(|| Some(self.dispute(covers)?.node))?;
+        Some(format!(
+            "the data may be wrong, because the file has no manifest, and could be from {node} while its data \
+             differed from another member's data"
         ))
     }
 
