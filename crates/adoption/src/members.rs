@@ -127,7 +127,7 @@ pub struct MemberHash {
     pub compact_revision: i64,
 }
 
-/// Refuses if the members have different data. quorate enables etcd's corruption check, which would block all requests.
+/// Refuses if the members have different data. It blames no member, because a majority may have copied the wrong data.
 pub fn check_hashes(hashes: &[MemberHash]) -> Result<(), AdoptionRefusal> {
     let count = |one: &MemberHash, is_same: bool| {
         let comparable =
@@ -140,9 +140,11 @@ pub fn check_hashes(hashes: &[MemberHash]) -> Result<(), AdoptionRefusal> {
         return Ok(());
     }
     Err(AdoptionRefusal::new(
-        format!("the members have different data, so there is a fault in {}", names.join(" or ")),
-        "save a snapshot of each member. Then remove the member with the wrong data, add it again without its data, \
-         and run this command again. To compare the members: etcdctl endpoint hashkv --cluster",
+        format!("the members have different data, and no majority has the same data as {}", names.join(" or ")),
+        "save a snapshot of each member, and compare them with `quorate etcd-snapshot diff ./FILE1 ./FILE2`. A \
+         majority can be wrong too, because a member copies the leader's data when it joins. Remove all members with \
+         wrong data, add them again without their data, and run this command again. If only overwritten values \
+         differ, a compaction is enough",
     ))
 }
 
@@ -280,9 +282,9 @@ mod tests {
         for (hashes, named) in [
             (&[(7, 1), (7, 1), (7, 1)][..], None),
             (&[(7, 1), (7, 1), (8, 2)], None),
-            (&[(7, 1), (7, 1), (8, 1)], Some("in c")),
-            (&[(7, 1), (7, 1), (0, 0)], Some("in c")),
-            (&[(7, 1), (8, 1)], Some("in a or b")),
+            (&[(7, 1), (7, 1), (8, 1)], Some("as c")),
+            (&[(7, 1), (7, 1), (0, 0)], Some("as c")),
+            (&[(7, 1), (8, 1)], Some("as a or b")),
         ] {
             let hash = |(name, &(hash, compact_revision))| MemberHash {
                 name,

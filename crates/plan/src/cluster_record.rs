@@ -124,6 +124,9 @@ pub struct ClusterRecord {
     /// The ID of the cluster that this server is joining. It is cleared once the server is a healthy member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joining: Option<String>,
+    /// True if the member has served under a version of quorate that always writes `agreement.json`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub records_copies: bool,
     /// The earlier incarnations of the cluster, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lives: Vec<Incarnation>,

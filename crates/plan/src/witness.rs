@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster_record::ClusterRecord;
 use crate::membership::quorum;
 
 /// With which members a copy has agreed since it was made. The default has agreed with none.
@@ -69,9 +70,30 @@ impl CopyRecord {
     }
 }
 
+/// Checks whether a server that has no record of its member's copies must have lost that record, or has got its data
+/// from elsewhere. A new server has no record yet, and neither has a server that quorate 0.7.0 has run until now.
+#[must_use]
+pub fn has_lost_record(cluster: Option<&ClusterRecord>, has_data: bool) -> bool {
+    has_data && cluster.is_none_or(|cluster| cluster.records_copies)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_record_is_lost_unless_none_was_ever_written() {
+        let earlier = ClusterRecord::default();
+        let current = ClusterRecord { records_copies: true, ..ClusterRecord::default() };
+        for (what, cluster, has_data, expected) in [
+            ("a new server", None, false, false),
+            ("an upgraded or restored server", Some(&earlier), true, false),
+            ("a deleted file", Some(&current), true, true),
+            ("data without any records", None, true, true),
+        ] {
+            assert_eq!(has_lost_record(cluster, has_data), expected, "{what}");
+        }
+    }
 
     #[test]
     fn agreement_must_cover_the_copy_and_precede_the_evidence() {

@@ -263,6 +263,7 @@ impl RecoveryOperation<'_> {
             lineage: self.lineage.clone(),
             operation: None,
             joining: None,
+            records_copies: false,
             announced: None,
             quorum: None,
             expects_others: false,

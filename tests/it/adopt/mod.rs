@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use quorate_base::error::ErrorCode;
 use serde_json::Value;
 
+use crate::kit::divergence::change_value;
 use crate::kit::plain::{Layout, PlainCluster};
 use crate::kit::{Etcd, MemberProcess, Node, Ran, Writer, eventually, eventually_or};
 
@@ -93,6 +94,10 @@ fn kubeadm_cluster_moves_in_and_out_without_losing_a_write_or_a_lock() {
         assert!(etcd_flags(first).contains(flag), "{flag}");
     }
     wait_for_unmanaged(first, &["old2", "old3"]);
+    // Nothing shows where the member's data came from, so it first has to agree with the other members.
+    eventually("the agreement", || {
+        (first.status_json()["snapshots"]["agreement"]["copy"]["same_hashes"].as_object()?.len() == 2).then_some(())
+    });
     assert!(!plain.command(0).output().unwrap().status.success(), "the old service must not start without its data");
     plain.etcdctl(&ALL, &["put", "/app/key", "value"]).succeeds();
     first.quorate(&["backup", "--name", "mixed"]).succeeds();
@@ -121,4 +126,24 @@ fn kubeadm_cluster_moves_in_and_out_without_losing_a_write_or_a_lock() {
     sessions.verify(&plain, "returned");
     let ledger = writer.stop();
     plain.access().iter().for_each(|access| ledger.verify(access));
+}
+
+/// The member that quorate does not run could have copied its data, so it must not help to convict the adopted member.
+#[test]
+fn adopted_member_with_other_data_stays_down_without_a_mark() {
+    let mut plain = PlainCluster::new(&Etcd::usual(), Layout::Kubeadm, 3).started();
+    plain.etcdctl(&ALL, &["put", "/app/password", "good-password"]).succeeds();
+    plain.take_over(0, &[&format!("--ca-key={}", plain.file("ca.key"))]);
+    // etcd's check only runs if another server reports a quorum.
+    plain.take_over(1, &[]);
+    wait_for_unmanaged(&plain.servers[0], &["old3"]);
+
+    let adopted = &mut plain.servers[0];
+    adopted.stop();
+    change_value(adopted, "good-password", "evil-password");
+    adopted.run_server().fails(ErrorCode::CopiesDiffer, &["hashkv"]);
+
+    let record: Value =
+        serde_json::from_slice(&fs::read(adopted.server_dir().join("agreement.json")).unwrap()).unwrap();
+    assert_eq!((&record["marks"][0], &record["skips_initial_check"]), (&Value::Null, &false.into()));
 }

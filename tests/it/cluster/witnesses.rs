@@ -170,6 +170,49 @@ fn replaced_copy_of_a_damaged_leader_convicts_nobody() {
     check_copy_of_damaged_leader(true);
 }
 
+/// Without its file, the server cannot know that its member is a copy.
+#[test]
+fn copy_that_has_lost_its_record_convicts_nobody() {
+    let mut cluster = three_servers("", &[]);
+    put(&cluster[0], "/app/password", GOOD);
+    cluster[1].stop();
+    lead(&cluster, 2);
+    change_value(&cluster[2], GOOD, EVIL);
+    crate::kit::delete_dir(cluster[1].etcd_dir());
+    cluster[1].start();
+    cluster.all(|node| node.hint(ErrorCode::CopiesDiffer, "members-differ"));
+    cluster.all(|node| wait_for_voters(node, 3));
+
+    cluster[1].stop();
+    std::fs::remove_file(cluster[1].server_dir().join("agreement.json")).unwrap();
+    cluster[1].start_ready();
+    assert!(cluster[1].status_json()["snapshots"]["agreement"]["copy"].is_object());
+
+    put(&cluster[0], "/app/other", "1");
+    compact(&cluster[0]);
+    cluster.all(|node| node.hint(ErrorCode::CopiesDiffer, "members-differ"));
+    assert_nobody_accused(&cluster);
+    cluster.nodes_mut().iter_mut().for_each(Node::kill_launcher);
+}
+
+/// All logs end at the same entry, so the server that runs the undo would otherwise use its own data.
+#[test]
+fn undo_skips_the_previous_data_of_a_marked_member() {
+    let mut cluster = three_servers("", &[]);
+    put(&cluster[0], "/app/other", "1");
+    let before = save(&cluster[0], "before");
+    cluster[0].quorate(&["maintenance", "on"]).succeeds();
+    damage(&cluster, 2);
+    compact(&cluster[0]);
+    cluster.all(|node| node.wait_event("member-differs", &["node3"]));
+
+    cluster[0].quorate(&["restore", &before, "--yes"]).succeeds();
+    cluster.all(|node| node.wait_resolved(ErrorCode::CopiesDiffer));
+    cluster[2].quorate(&["restore", "--undo", "--yes"]).succeeds();
+    cluster.all(|node| assert_eq!(eventually("the value", || served_value(node, "/app/password")), GOOD));
+    cluster.stop();
+}
+
 /// Sends the request with which the dashboard previews a copy of the keys in `snapshot`.
 fn preview_in_dashboard(node: &Node, snapshot: &str) -> Ran {
     let request = serde_json::json!({ "source": snapshot, "prefix": "/app/", "overwrite": true });
@@ -215,16 +258,20 @@ fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
     plan(&["damaged"]).fails(ErrorCode::CopiesDiffer, &[]);
     cluster[0].quorate(&["restore", "damaged", "--dry-run"]).fails(ErrorCode::CopiesDiffer, &[]);
     plan(&[&moment]).fails(ErrorCode::CopiesDiffer, &[]);
+    cluster.all(|node| node.quorate(&["restore", "--undo", "--yes"]).fails(ErrorCode::CopiesDiffer, &["export"]));
     let mut entries = std::fs::read_dir(wrong.server_dir().join("db")).unwrap().map(|entry| entry.unwrap().path());
     let retired = entries.find(|path| path.to_string_lossy().contains("etcd-old-")).unwrap().display().to_string();
     let copied = wrong.dir.path().join(&damaged).display().to_string();
     std::fs::copy(wrong.server_dir().join("db/snapshots").join(&damaged), &copied).unwrap();
+    let renamed = wrong.dir.path().join("renamed.db").display().to_string();
+    std::fs::copy(&copied, &renamed).unwrap();
     let export = wrong.dir.path().join("export.db").display().to_string();
     for ran in [
         plan(&[&damaged]),
-        plan(&["--undo"]),
         preview_in_dashboard(wrong, &damaged),
         cluster[0].quorate(&["restore", &copied, "--dry-run"]),
+        cluster[0].quorate(&["restore", &renamed, "--dry-run"]),
+        cluster[0].quorate(&["etcd-snapshot", "copy-back", &renamed, "--prefix", "/app/", "--dry-run"]),
         wrong.quorate(&["etcd-snapshot", "export", &retired, &format!("{export}.old")]),
         wrong.quorate(&["etcd-snapshot", "copy-back", &retired, "--prefix", "/app/", "--dry-run"]),
         plan(&[&moment, "--accept-loss"]),

@@ -2,7 +2,7 @@
 //! whether that member is a copy, and which members have had wrong data.
 //!
 //! If the file is lost, the server learns the marks again from its backups and from the other servers. It may then mark
-//! more of its own backups as doubtful than necessary. If the file is unreadable, the member counts as a copy.
+//! more of its own backups as doubtful than necessary, and its member counts as a copy.
 
 use std::path::PathBuf;
 
@@ -15,8 +15,10 @@ use quorate_plan::agreement::DataDifference;
 use quorate_plan::cluster_record::{ClusterRecord, MemberIdentity};
 use quorate_plan::data_split::{DataSplit, DisputedMember};
 use quorate_plan::doubt::{self, AgreedPoint, DoubtMark};
-use quorate_plan::witness::CopyRecord;
+use quorate_plan::witness::{self, CopyRecord};
 use serde::{Deserialize, Serialize};
+
+use crate::data_state::has_data;
 
 const FORMAT_VERSION: u32 = 1;
 const MAX_ABANDONED_SPLITS: usize = 16;
@@ -103,6 +105,21 @@ pub fn load(data: &DataDir) -> AgreementRecord {
         Ok(file) => file.map(|file| file.record).unwrap_or_default(),
         Err(_) => AgreementRecord { copy: Some(CopyRecord::default()), ..AgreementRecord::default() },
     }
+}
+
+/// Returns what the server remembers before its etcd starts. `cluster` is its cluster record. This blocks.
+#[must_use]
+pub fn load_at_start(data: &DataDir, cluster: Option<&ClusterRecord>) -> AgreementRecord {
+    let mut record = load(data);
+    if !path(data).exists() && witness::has_lost_record(cluster, has_data(data)) {
+        record.copy = Some(CopyRecord::default());
+    }
+    record
+}
+
+/// Records that the member may have copied its data while quorate did not run it. This blocks.
+pub fn record_copy(data: &DataDir) -> Result<(), WriteError> {
+    save(data, || AgreementRecord { copy: Some(CopyRecord::default()), ..load(data) })
 }
 
 /// Writes the record that `current` returns once no other write is in progress. This blocks.

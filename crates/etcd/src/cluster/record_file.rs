@@ -154,6 +154,7 @@ pub fn save_if_changed(input: &RecordInput, facts: &MemberHealth) -> Result<Reco
             known => known,
         },
         joining: None,
+        records_copies: true,
         // A healthy member is evidently no longer removed.
         removal: None,
         ..before.clone().unwrap_or_default()

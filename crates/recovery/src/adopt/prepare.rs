@@ -18,7 +18,7 @@ use quorate_base::{clock, faults};
 use quorate_config::adopted;
 use quorate_etcd::binary::stop_timeout;
 use quorate_etcd::client::EtcdClient;
-use quorate_etcd::cluster::record_file;
+use quorate_etcd::cluster::{agreement_file, record_file};
 use quorate_etcd::external::ExternalSource;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_pki::seal::SealedCaBundle;
@@ -128,6 +128,7 @@ impl PlannedAdoption {
         };
         record.update_servers(self.members.iter().map(server), clock::unix_seconds(clock::now()));
         record_file::write(data, &record)?;
+        agreement_file::record_copy(data)?;
 
         // A server that was started by mistake had decided to create a cluster before it found its ports in use.
         if data.first_start().exists() {

@@ -3,6 +3,7 @@
 //! etcd exits if any one peer has another hash, so a healthy member exits beside a corrupt member too. This member is
 //! only replaced if a quorum of witnesses agree with each other, and not with it.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_base::error::{AppError, ErrorCode};
@@ -34,8 +35,17 @@ pub enum FailedStartOutcome {
     Replace,
     /// Start the server again without etcd's check. The monitor then finds the member that differs.
     StartUnchecked,
-    /// This member is wrong, but cannot be replaced while quorate does not run every member.
+    /// A quorum has other data than this member, which cannot be replaced while quorate does not run every member.
     StayDown,
+}
+
+/// How this member's hash compares with the other voters' hashes.
+enum OwnStanding {
+    /// A quorum of witnesses has other data, and the member has been marked.
+    Convicted(DataDifference),
+    /// A quorum has other data, but its members may have copied that data from each other.
+    Outnumbered,
+    Unchallenged,
 }
 
 /// Checks whether etcd's initial check may have ended it without a trace, because quorate cannot read its log.
@@ -47,10 +57,15 @@ pub fn may_have_failed_silently(context: &ServerContext) -> bool {
 
 /// Compares the data of this server's stopped etcd with the other voters, and prepares the next start.
 pub async fn examine(context: &ServerContext, view: &ViewService) -> Result<FailedStartOutcome, AppError> {
-    let Some(difference) = find_own_difference(context, view).await? else {
-        context.agreement.update(|state| state.record.skips_initial_check = true);
-        context.agreement.save().await?;
-        return Ok(FailedStartOutcome::StartUnchecked);
+    let difference = match compare_own_data(context, view).await? {
+        OwnStanding::Convicted(difference) => difference,
+        // The members that quorate does not run never become witnesses, so a later comparison would settle nothing.
+        OwnStanding::Outnumbered if !context.unmanaged_members().is_empty() => return Ok(FailedStartOutcome::StayDown),
+        OwnStanding::Outnumbered | OwnStanding::Unchallenged => {
+            context.agreement.update(|state| state.record.skips_initial_check = true);
+            context.agreement.save().await?;
+            return Ok(FailedStartOutcome::StartUnchecked);
+        }
     };
 
     marks::wait_until_stored(context).await;
@@ -72,16 +87,16 @@ pub async fn examine(context: &ServerContext, view: &ViewService) -> Result<Fail
     Ok(FailedStartOutcome::Replace)
 }
 
-/// Marks this server's member and returns its difference, if a quorum of the other voters has another hash.
-async fn find_own_difference(context: &ServerContext, view: &ViewService) -> Result<Option<DataDifference>, AppError> {
+/// Compares this server's member with the other voters, and marks it if a quorum of witnesses has another hash.
+async fn compare_own_data(context: &ServerContext, view: &ViewService) -> Result<OwnStanding, AppError> {
     let data = context.data.clone();
     let (record, summary) = blocking(move || (record_file::load(&data), summarize_offline(&data))).await?;
-    let Some((record, (summary, learners))) = record?.zip(summary) else { return Ok(None) };
+    let Some((record, (summary, learners))) = record?.zip(summary) else { return Ok(OwnStanding::Unchallenged) };
 
     let listed = record.servers.iter().filter(|server| !learners.contains(&server.member_id));
     let voters: Vec<ListedMember> = listed.map(to_listed_member).collect();
     let (own, others): (Vec<_>, Vec<_>) = voters.iter().cloned().partition(|member| member.id == record.member_id);
-    let Some(own) = own.first() else { return Ok(None) };
+    let Some(own) = own.first() else { return Ok(OwnStanding::Unchallenged) };
 
     let size = datastore::file_size(&context.data);
     let request = HashRequest { cluster_id: &record.cluster_id, revision: summary.revision, size };
@@ -92,8 +107,9 @@ async fn find_own_difference(context: &ServerContext, view: &ViewService) -> Res
     };
 
     let mut verdict = Verdict::Unknown;
+    let mut readings = BTreeMap::new();
     for attempt in 1..=MAX_ATTEMPTS {
-        let mut readings = hashes::read_all(context, &others, request).await;
+        readings = hashes::read_all(context, &others, request).await;
         let is_complete = readings.len() == others.len();
         readings.insert(own.id.clone(), own_hash);
 
@@ -105,13 +121,15 @@ async fn find_own_difference(context: &ServerContext, view: &ViewService) -> Res
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     if verdict.difference_of(&own.id).is_none() {
-        return Ok(None);
+        let everyone = Electorate { voters: voters.len(), ..Electorate::default() };
+        let is_outnumbered = judge_hashes(&readings, &everyone).difference_of(&own.id).is_some();
+        return Ok(if is_outnumbered { OwnStanding::Outnumbered } else { OwnStanding::Unchallenged });
     }
 
     let agreeing: Vec<ListedMember> = others.into_iter().filter(|member| verdict.confirms(&member.id)).collect();
     let difference = difference_at(context, &agreeing, request).await?;
     marks::mark(context, view, &voters, own, difference).await;
-    Ok(Some(difference))
+    Ok(OwnStanding::Convicted(difference))
 }
 
 /// Looks up this member's last write on one of the `agreeing` members, to find out whether only values differ.

@@ -84,11 +84,14 @@ impl AgreementService {
     /// Loads what the server remembers. Call this before etcd is started. This blocks.
     #[must_use]
     pub fn load(data: &DataDir, child: &watch::Receiver<ChildStatus>, etcd_version: Option<EtcdVersion>) -> Self {
-        let cluster = record_file::load(data).ok().flatten().unwrap_or_default();
+        let cluster = record_file::load(data).ok().flatten();
+        let record = agreement_file::load_at_start(data, cluster.as_ref());
+
+        let cluster = cluster.unwrap_or_default();
         let unlogged = UnloggedCopies { count: u64::from(cluster.joining.is_some()), ..UnloggedCopies::default() };
 
         let own = MemberIdentity { cluster_id: cluster.cluster_id, member_id: cluster.member_id };
-        let state = AgreementState { record: agreement_file::load(data), own, ..AgreementState::default() };
+        let state = AgreementState { record, own, ..AgreementState::default() };
         Self {
             data: data.clone(),
             state: watch::Sender::new(state),

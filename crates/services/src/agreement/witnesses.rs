@@ -42,16 +42,17 @@ pub(super) async fn copy_count(context: &ServerContext) -> CopyCount {
     CopyCount(context.agreement.follow_copies())
 }
 
-/// Stores each copy as soon as etcd logs it, so that a restart does not turn it into a witness.
+/// Stores each copy as soon as etcd logs it, so that a restart does not turn it into a witness. The record of an
+/// original is stored too, because a member without a record counts as a copy.
 pub(super) async fn record_copies(context: &ServerContext) {
     let mut events = context.agreement.log.subscribe();
-    let mut recorded = 0;
+    let mut recorded = None;
     loop {
         let count = context.agreement.follow_copies();
-        if std::mem::replace(&mut recorded, count) != count
+        if recorded.replace(count) != Some(count)
             && let Err(report) = context.agreement.save().await
         {
-            log_failure!(warn, report, "cannot record that this member has copied the leader's data");
+            log_failure!(warn, report, "cannot record whether this member has copied the leader's data");
         }
 
         if events.changed().await.is_err() {
@@ -129,20 +130,19 @@ pub(super) async fn renew_reports(context: &ServerContext, view: &ViewService) {
     }
 }
 
-/// Returns what is known about the `voters`. A member whose server has not responded may be a copy. An earlier version
-/// of quorate cannot say, and neither can a member that quorate does not run, so those members count as witnesses.
+/// Returns what is known about the `voters`. A member may be a copy if its server has not responded, or if quorate does
+/// not run it. An earlier version of quorate cannot say, and its member counts as a witness.
 pub(super) fn electorate(context: &ServerContext, cluster_id: &str, voters: &[ListedMember]) -> Electorate {
     let marks = context.agreement.marks();
     let marked = voters.iter().filter(|voter| marks.iter().any(|mark| mark.is_about(cluster_id, &voter.id)));
 
     let own = context.agreement.status().copy;
-    let unmanaged = context.directory.unmanaged();
     let reports = context.agreement.reports.lock();
     let copies = voters.iter().filter_map(|voter| {
         let copy = match reports.get(&voter.id) {
             _ if voter.name == context.member_name => own.clone(),
             Some(report) => report.copy.clone(),
-            None => (!unmanaged.contains_key(&voter.id)).then(CopyRecord::default),
+            None => Some(CopyRecord::default()),
         };
         Some((voter.id.clone(), copy?))
     });
