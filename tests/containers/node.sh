@@ -226,7 +226,9 @@ start_kubernetes() {
     start kube-controller-manager --kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --root-ca-file=tls.crt \
         --service-account-private-key-file=sa.key --controllers='*,-node-lifecycle-controller' \
         --flex-volume-plugin-dir="$STATE/plugins" --pvclaimbinder-sync-period=2s
-    start kube-scheduler --kubeconfig=kubeconfig --secure-port=0 --leader-elect=false
+    # The scheduler can miss that a claim has just been bound, and by default retries such a pod after five minutes.
+    start kube-scheduler --kubeconfig=kubeconfig --secure-port=0 --leader-elect=false \
+        --pod-max-in-unschedulable-pods-duration=10s
     start kubelet --config=kubelet.yaml --kubeconfig=kubeconfig --node-ip=$node
     start kube-proxy --kubeconfig=kubeconfig --proxy-mode=nftables --cluster-cidr=$pods --oom-score-adj=0 \
         --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0
