@@ -43,6 +43,13 @@ impl World {
         {
             self.configure_replacement(node, serving);
         }
+
+        // A server that finds the other side at startup exits, so its advice is not in any status.
+        let has_exited_on_conflict = log.contains(&format!("\n  code: {}", ErrorCode::ClusterConflict.name()));
+        if has_exited_on_conflict && log.contains("--rejoin") && self.disks[node] == Disk::Intact {
+            println!("{}# quorate server --rejoin", self.cluster[node].name);
+            print!("{}", self.cluster[node].run_server_with(&["--rejoin"]).err);
+        }
         self.cluster[node].start();
     }
 

@@ -279,8 +279,9 @@ impl World {
         node.start_ready();
         let present = self.ledger.ancestry(self.ledger.verify(&node.access()));
         let has_lost = in_damaged_snapshot.is_some_and(|write| !present.contains(&write));
-        let plan = &restored.out;
-        assert!(!has_lost || plan.contains("had wrong data"), "the restore has fallen back silently: {restored:#?}");
+        // If the bucket also has a gap after the restored revision, the plan reports that instead.
+        let is_reported = ["had wrong data", "are missing"].iter().any(|reason| restored.out.contains(reason));
+        assert!(!has_lost || is_reported, "the restore has fallen back silently: {restored:#?}");
         node.kill_launcher();
     }
 }
