@@ -1,8 +1,8 @@
 //! Reads and updates `server/agreement.json`, in which a server remembers when its member last agreed with a quorum,
 //! whether that member is a copy, and which members have had wrong data.
 //!
-//! If the file is lost, the server learns the marks again from its backups and from the other servers. It may then mark
-//! more of its own backups as doubtful than necessary, and its member counts as a copy.
+//! If the file is lost, the server learns the marks again from its backups and from the other servers. Its member then
+//! counts as a copy. The last agreement is unknown too, so a later mark may cover backups that were still correct.
 
 use std::path::PathBuf;
 
