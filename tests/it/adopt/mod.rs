@@ -129,6 +129,7 @@ fn kubeadm_cluster_moves_in_and_out_without_losing_a_write_or_a_lock() {
 }
 
 /// The member that quorate does not run could have copied its data, so it must not help to convict the adopted member.
+/// The difference still has to be recorded, so that no later recovery uses that member's data silently.
 #[test]
 fn adopted_member_with_other_data_stays_down_without_a_mark() {
     let mut plain = PlainCluster::new(&Etcd::usual(), Layout::Kubeadm, 3).started();
@@ -139,6 +140,7 @@ fn adopted_member_with_other_data_stays_down_without_a_mark() {
     wait_for_unmanaged(&plain.servers[0], &["old3"]);
 
     let adopted = &mut plain.servers[0];
+    adopted.quorate(&["backup"]).succeeds();
     adopted.stop();
     change_value(adopted, "good-password", "evil-password");
     adopted.run_server().fails(ErrorCode::CopiesDiffer, &["hashkv"]);
@@ -146,4 +148,10 @@ fn adopted_member_with_other_data_stays_down_without_a_mark() {
     let record: Value =
         serde_json::from_slice(&fs::read(adopted.server_dir().join("agreement.json")).unwrap()).unwrap();
     assert_eq!((&record["marks"][0], &record["skips_initial_check"]), (&Value::Null, &false.into()));
+
+    plain.servers[1].stop();
+    plain.stop(2);
+    plain.servers[0].quorate(&["restore", "latest", "--dry-run"]).fails(ErrorCode::CopiesDiffer, &["--accept-loss"]);
+    let reset = plain.servers[0].run_server_with(&["--cluster-reset", "--force", "--dry-run"]);
+    assert!(format!("{}{}", reset.succeeds(), reset.err).contains("may be wrong"), "{reset:#?}");
 }

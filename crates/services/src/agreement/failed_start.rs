@@ -13,6 +13,7 @@ use quorate_etcd::browse::KeyAtRevision;
 use quorate_etcd::cluster::record_file;
 use quorate_plan::agreement::{DataDifference, Electorate, HashReading, Verdict, judge_hashes};
 use quorate_plan::cluster_record::{DistrustCause, ServerRecord};
+use quorate_plan::data_split::DataSplit;
 use quorate_plan::membership::ListedMember;
 use quorate_snapshot::archive::tail::MAX_TAIL_BYTES;
 use quorate_snapshot::data_checks::summarize_offline;
@@ -20,7 +21,7 @@ use quorate_sql::datastore;
 
 use crate::agreement::hashes::{self, HashRequest};
 use crate::agreement::revisions::reach_all;
-use crate::agreement::{marks, witnesses};
+use crate::agreement::{marks, splits, witnesses};
 use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
 
@@ -44,7 +45,7 @@ enum OwnStanding {
     /// A quorum of witnesses has other data, and the member has been marked.
     Convicted(DataDifference),
     /// A quorum has other data, but its members may have copied that data from each other.
-    Outnumbered,
+    Outnumbered(DataSplit),
     Unchallenged,
 }
 
@@ -60,8 +61,13 @@ pub async fn examine(context: &ServerContext, view: &ViewService) -> Result<Fail
     let difference = match compare_own_data(context, view).await? {
         OwnStanding::Convicted(difference) => difference,
         // The members that quorate does not run never become witnesses, so a later comparison would settle nothing.
-        OwnStanding::Outnumbered if !context.unmanaged_members().is_empty() => return Ok(FailedStartOutcome::StayDown),
-        OwnStanding::Outnumbered | OwnStanding::Unchallenged => {
+        OwnStanding::Outnumbered(split) if !context.unmanaged_members().is_empty() => {
+            splits::add_while_stopped(context, split);
+            marks::wait_until_stored(context).await;
+            context.agreement.save().await?;
+            return Ok(FailedStartOutcome::StayDown);
+        }
+        OwnStanding::Outnumbered(_) | OwnStanding::Unchallenged => {
             context.agreement.update(|state| state.record.skips_initial_check = true);
             context.agreement.save().await?;
             return Ok(FailedStartOutcome::StartUnchecked);
@@ -120,16 +126,25 @@ async fn compare_own_data(context: &ServerContext, view: &ViewService) -> Result
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+
+    // Without a conviction, find out whether this member would be outvoted if the copies counted too.
+    let is_convicted = verdict.difference_of(&own.id).is_some();
+    if !is_convicted {
+        verdict = judge_hashes(&readings, &Electorate { voters: voters.len(), ..Electorate::default() });
+    }
     if verdict.difference_of(&own.id).is_none() {
-        let everyone = Electorate { voters: voters.len(), ..Electorate::default() };
-        let is_outnumbered = judge_hashes(&readings, &everyone).difference_of(&own.id).is_some();
-        return Ok(if is_outnumbered { OwnStanding::Outnumbered } else { OwnStanding::Unchallenged });
+        return Ok(OwnStanding::Unchallenged);
     }
 
     let agreeing: Vec<ListedMember> = others.into_iter().filter(|member| verdict.confirms(&member.id)).collect();
     let difference = difference_at(context, &agreeing, request).await?;
-    marks::mark(context, view, &voters, own, difference).await;
-    Ok(OwnStanding::Convicted(difference))
+    if is_convicted {
+        marks::mark(context, view, &voters, own, difference).await;
+        return Ok(OwnStanding::Convicted(difference));
+    }
+
+    let sides = vec![vec![own.id.clone()], agreeing.into_iter().map(|member| member.id).collect()];
+    Ok(OwnStanding::Outnumbered(splits::new_split(context, &record.cluster_id, &voters, sides, difference)))
 }
 
 /// Looks up this member's last write on one of the `agreeing` members, to find out whether only values differ.

@@ -20,6 +20,7 @@ use quorate_snapshot::catalog::records::{self, RecordFile};
 use tokio::time::timeout;
 
 use crate::agreement::compactions::reported_hashes;
+use crate::agreement::state::AgreementState;
 use crate::agreement::witnesses;
 use crate::cluster::view::ViewService;
 use crate::context::ServerContext;
@@ -250,10 +251,10 @@ pub(crate) async fn add_stored(context: &ServerContext, mut files: Vec<RecordFil
     Ok(())
 }
 
-/// Waits until the server has tried to store all marks beside its backups.
+/// Waits until the server has tried to store all marks, and any split, beside its backups.
 pub(super) async fn wait_until_stored(context: &ServerContext) {
     let mut state = context.agreement.state.subscribe();
-    let stored = async { state.wait_for(|state| state.attempted_marks >= state.record.marks.len()).await.is_ok() };
+    let stored = async { state.wait_for(AgreementState::has_attempted_to_store).await.is_ok() };
     let _ = timeout(UPLOAD_TIMEOUT, stored).await;
 }
 

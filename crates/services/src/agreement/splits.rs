@@ -51,16 +51,33 @@ async fn add(context: &ServerContext, facts: &MemberHealth, found: Vec<DataSplit
 pub(super) async fn note(context: &ServerContext, facts: &MemberHealth, verdict: &Verdict, difference: DataDifference) {
     let Verdict::Split(sides) = verdict else { return };
 
-    let voters = voters_of(facts);
-    let involved = voters.iter().filter(|voter| sides.iter().flatten().any(|id| *id == voter.id));
-    let split = DataSplit {
-        cluster_id: facts.cluster_id.clone(),
-        sides: sides.clone(),
-        difference,
-        found_ms: clock::unix_millis(clock::now()),
-        suspects: involved.map(|member| marks::new_mark(context, &voters, member, difference)).collect(),
-    };
+    let split = new_split(context, &facts.cluster_id, &voters_of(facts), sides.clone(), difference);
     add(context, facts, vec![split]).await;
+}
+
+/// Returns the split between the `sides` of the `voters`, without recording it.
+pub(super) fn new_split(
+    context: &ServerContext,
+    cluster_id: &str,
+    voters: &[ListedMember],
+    sides: Vec<Vec<String>>,
+    difference: DataDifference,
+) -> DataSplit {
+    let involved = voters.iter().filter(|voter| sides.iter().flatten().any(|id| *id == voter.id));
+    let suspects = involved.map(|member| marks::new_mark(context, voters, member, difference)).collect();
+    let found_ms = clock::unix_millis(clock::now());
+    DataSplit { cluster_id: cluster_id.to_owned(), sides, difference, found_ms, suspects }
+}
+
+/// Adds a split that was found while this server's etcd could not start. The caller has to save the record.
+pub(super) fn add_while_stopped(context: &ServerContext, found: DataSplit) {
+    context.agreement.update(|state| {
+        state.record.follow_cluster(&found.cluster_id);
+
+        // Without etcd, only the new finding shows which members are still present.
+        let known = state.record.split.take().and_then(|known| known.among(|id| found.involves(id)));
+        state.record.split = known.into_iter().chain([found]).reduce(DataSplit::with);
+    });
 }
 
 /// Takes over the splits that the other servers have reported, and drops a split that has ended.

@@ -17,6 +17,7 @@ use quorate_etcd::data_log::DataLog;
 use quorate_plan::agreement::Verdict;
 use quorate_plan::cluster_record::MemberIdentity;
 use quorate_plan::compaction_check::MIN_COMPARED_VERSION;
+use quorate_plan::data_split::DataSplit;
 use quorate_plan::doubt::DoubtMark;
 use quorate_plan::membership::ListedMember;
 use quorate_plan::witness::CopyRecord;
@@ -38,9 +39,17 @@ pub(crate) struct AgreementState {
     pub last_hashes: Option<(Verdict, Instant)>,
     /// The number of marks that the server has last tried to store beside its backups.
     pub attempted_marks: usize,
+    /// The split that the server has last tried to store beside its backups.
+    pub attempted_split: Option<DataSplit>,
 }
 
 impl AgreementState {
+    /// Checks whether the server has tried to store all of its marks, and its split, beside its backups.
+    pub(super) fn has_attempted_to_store(&self) -> bool {
+        self.attempted_marks >= self.record.marks.len()
+            && (self.record.split.is_none() || self.attempted_split == self.record.split)
+    }
+
     /// Checks whether this server's member has been proven to be wrong.
     pub(crate) fn is_marked(&self) -> bool {
         self.record.marks_on(&self.own).next().is_some()

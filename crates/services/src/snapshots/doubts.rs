@@ -90,7 +90,11 @@ async fn keep_stored(service: &Arc<SnapshotService>) {
         } else {
             let in_bucket = Box::pin(store_in_bucket(service, &findings, &mut uploaded));
             let (here, there) = tokio::join!(store_locally(service, &findings), in_bucket);
-            agreement.update(|state| state.attempted_marks = marks.len());
+            agreement.update(|state| {
+                state.attempted_marks = marks.len();
+                state.attempted_split.clone_from(split);
+            });
+
             let pending = marks.get(uploaded..).unwrap_or_default();
             *service.mark_warning.lock() =
                 there.as_ref().err().and_then(|failure| unstored_warning(pending, split.is_some(), failure));
