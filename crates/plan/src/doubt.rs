@@ -95,7 +95,9 @@ impl DoubtMark {
     /// Checks whether a snapshot of the marked member can be doubtful, if it was taken at some time after `after_ms`.
     #[must_use]
     pub fn may_cover_snapshot(&self, revision: i64, after_ms: u64) -> bool {
-        self.is_recent(after_ms) && self.agreed.is_none_or(|agreed| revision >= agreed.revision)
+        // A member that has lost writes may have fallen below the revision at which it last agreed.
+        let may_have_gone_back = self.difference != DataDifference::Values;
+        self.is_recent(after_ms) && (may_have_gone_back || self.agreed.is_none_or(|agreed| revision >= agreed.revision))
     }
 
     /// Checks whether a segment of any server is from the period that this mark is about.
@@ -246,6 +248,10 @@ mod tests {
             prop_assert!(!is_doubtful || mark.may_cover_snapshot(revision, ms(after.min(second))));
             prop_assert!(!mark.may_cover_snapshot(19, ms(after)));
             prop_assert!(!mark.may_cover_snapshot(revision, ms(100_000)));
+
+            let behind = DoubtMark { difference: DataDifference::Behind, ..mark };
+            let is_doubtful = behind.covers_snapshot(19, ms(second));
+            prop_assert!(!is_doubtful || behind.may_cover_snapshot(19, ms(after.min(second))));
         }
     }
 
