@@ -146,6 +146,9 @@ pub struct RestorePlan {
     /// True if authentication is enabled now, but not in the restored data. One of the `notes` then warns about that.
     #[serde(default)]
     pub disables_auth: bool,
+    /// True if the members differ in their data, so that an undo would have to choose a side, and will be refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ends_split: bool,
     /// The other servers, if the datastore is a shared database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sharing: Option<SharingServers>,

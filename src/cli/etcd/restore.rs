@@ -204,6 +204,7 @@ fn wait_and_report(
     what: &str,
 ) -> Result<AppExitCode, AppError> {
     let sharing = awaited.sharing.clone();
+    let ends_split = awaited.ends_split;
     let status = driver::wait(target, awaited)?;
     if let Some(warning) = timeline_record::wait_for_upload(target, &status) {
         let mut text = PlanText::default();
@@ -221,6 +222,8 @@ fn wait_and_report(
         text.sentence(&shared_database_summary(&status, &sharing, what));
     } else if args.undo.is_some() {
         text.sentence(&format!("Undid the restore on {servers}. The replaced data is kept"));
+    } else if ends_split {
+        text.advice(&format!("{what} on {servers}. {}", driver::WAY_BACK_AFTER_SPLIT));
     } else if matches!(target, ControlTarget::Local(_)) {
         text.advice(&with_given_flags(&format!("{what} on {servers}. To go back: quorate restore --undo")));
     } else {

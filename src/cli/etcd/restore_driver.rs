@@ -166,12 +166,18 @@ fn unknown_size_timeout() -> Duration {
     timeout::scaled(STALL_TIMEOUT, 8 << 30)
 }
 
+/// Takes the place of the undo command after a restore has ended a split.
+pub(in crate::cli) const WAY_BACK_AFTER_SPLIT: &str = "To go back, write the etcd-old-… directory of a server on the \
+    right side to a file with `quorate etcd-snapshot export DIRECTORY FILE`, and restore that file.";
+
 /// A restore that has begun, and the servers that should end up with its data.
 pub(in crate::cli) struct AwaitedRestore {
     operation: Option<String>,
     /// The number of servers that build the restored data themselves.
     voters: usize,
     pub sharing: SharingServers,
+    /// True if the members differed in their data, so that an undo will be refused.
+    pub ends_split: bool,
     progress: Option<RestoreProgressDisplay>,
     /// How long the servers may work without a visible change.
     timeout: Duration,
@@ -350,6 +356,7 @@ pub(in crate::cli) fn start(
         operation: plan.operation.clone(),
         voters: plan.servers.iter().filter(|server| server.role != RestoreRole::Excluded).count(),
         sharing: plan.sharing.clone().unwrap_or_default(),
+        ends_split: plan.ends_split,
         progress,
         timeout: timeout::scaled(STALL_TIMEOUT, plan.db_size),
         silence: timeout::for_silent_server(plan.db_size),
@@ -368,6 +375,7 @@ pub(in crate::cli) fn resume(
         operation: outcome.operation,
         voters: outcome.nodes.len().saturating_sub(exclude.len()),
         sharing: SharingServers::default(),
+        ends_split: false,
         progress: Some(RestoreProgressDisplay::start(target)),
         timeout: unknown_size_timeout(),
         silence: timeout::for_silent_server(0),

@@ -138,6 +138,8 @@ pub(super) fn run(context: &RestoreContext<'_>, method: RestoreMethod) -> Result
     let servers = plural(status.size.reachable, "server");
     let done = if method == RestoreMethod::OnlineUndo {
         format!("Undid {} on {servers}.", undone_operation(context))
+    } else if started.ends_split {
+        format!("Restored {servers}. {}", driver::WAY_BACK_AFTER_SPLIT)
     } else {
         format!("Restored {servers}. To go back: {} --undo", context.config.invocation.command("restore"))
     };

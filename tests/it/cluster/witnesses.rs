@@ -251,7 +251,9 @@ fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
     let wrong = &cluster[2];
     let plan = |source: &[&str]| wrong.quorate(&[&["restore", "--dry-run"], source].concat());
     cluster.all(|node| wait_for_voters(node, 3));
-    cluster[0].quorate(&["restore", &before, "--yes"]).succeeds();
+    let restored = cluster[0].quorate(&["restore", &before, "--yes"]);
+    let printed = format!("{} {}", restored.succeeds(), restored.err);
+    assert!(printed.contains("DIRECTORY") && !printed.contains("--undo"), "{restored:#?}");
     cluster.all(|node| node.wait_resolved(ErrorCode::CopiesDiffer));
     assert_eq!(served_value(wrong, "/app/password").as_deref(), Some(GOOD));
 

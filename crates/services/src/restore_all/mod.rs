@@ -162,10 +162,11 @@ async fn restore_from(
     let size = std::fs::metadata(&source.backup.path).map_or(0, |found| found.len());
     let mut plan = draft_plan(state, request, &participants, source, size).await?;
 
-    if state.context.facts().is_ok_and(|facts| open_split(&state.context, &facts).is_some()) {
+    if plan.ends_split {
         plan.notes.push(
             "the members differ in their data, and after this restore, the recent backups of all sides stay disputed. \
-             If one side is right, remove the members of the other side instead"
+             An undo will be refused, because it would have to choose a side. If one side is right, remove the \
+             members of the other side instead"
                 .to_owned(),
         );
     }
@@ -270,6 +271,7 @@ async fn draft_plan(
         source_notes: source.notes.clone(),
         kubernetes: false,
         disables_auth: false,
+        ends_split: state.context.facts().is_ok_and(|facts| open_split(&state.context, &facts).is_some()),
         sharing,
     })
 }
