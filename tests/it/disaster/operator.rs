@@ -167,8 +167,13 @@ impl World {
                 }
             }
         }
-        let has_all = self.with_disk(&[Disk::Away]).is_empty();
-        problems.iter().all(|problem| !has_all && problem.code == ErrorCode::NoFailureTolerated)
+
+        // The operator can do nothing about a server that is away, or about a bucket that is down.
+        problems.iter().all(|problem| match problem.code {
+            ErrorCode::NoFailureTolerated => !self.with_disk(&[Disk::Away]).is_empty(),
+            ErrorCode::UploadsFailing | ErrorCode::ArchiveBehind => self.is_bucket_down,
+            _ => false,
+        })
     }
 
     /// Brings the cluster back to health, and checks its data. With `first`, the operator begins with a restore on that

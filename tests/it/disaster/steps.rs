@@ -107,8 +107,14 @@ impl World {
                 self.backed_up = self.ledger.acknowledged().into_keys().max().unwrap();
                 self.promised = Some(self.backed_up);
             }
-            "s3-down" => self.store.inject(Fault::Answer(403, "AccessDenied", "no", vec![]), 0, usize::MAX, |_| true),
-            "s3-up" => self.store.heal(),
+            "s3-down" => {
+                self.store.inject(Fault::Answer(403, "AccessDenied", "no", vec![]), 0, usize::MAX, |_| true);
+                self.is_bucket_down = true;
+            }
+            "s3-up" => {
+                self.store.heal();
+                self.is_bucket_down = false;
+            }
             _ => self.disturb(verb, *nodes.first().unwrap_or_else(|| panic!("unknown step: {step}"))),
         }
     }

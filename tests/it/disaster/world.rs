@@ -82,6 +82,8 @@ pub struct World {
     pub promise: Option<BucketPromise>,
     /// When the bucket was last emptied or damaged. The promises of earlier checks are void.
     pub emptied: Option<Instant>,
+    /// True while the bucket rejects every request.
+    pub is_bucket_down: bool,
     /// True if the bucket may prove a state that it cannot restore.
     pub may_have_gap: bool,
     /// The target of the last rollback, and a write that it has discarded.
@@ -155,6 +157,7 @@ impl World {
             promised: None,
             promise: None,
             emptied: None,
+            is_bucket_down: false,
             may_have_gap: false,
             rollback: None,
             before_mistakes: 0,
