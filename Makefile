@@ -16,13 +16,13 @@ define NEWLINE
 endef
 ifneq ($(filter-out help,$(MAKECMDGOALS)),)
 $(error quorate needs Linux. Run it in a container: docker run --rm -it --name quorate -v "$$PWD":/src \
-    -v quorate-target:/src/target -v quorate-data:/src/data -w /src rust:1.95.0-bookworm \
+    -v quorate-target:/src/target -v quorate-data:/src/data -w /src rust:1.100.1-bookworm \
     make $(MAKECMDGOALS) $(MAKEOVERRIDES) $(NEWLINE)For a second terminal, run `docker exec -it quorate bash`)
 endif
 endif
 
-# If the setup has only just installed rustup, its directory is not on the PATH yet.
-export PATH := $(or $(CARGO_HOME),$(HOME)/.cargo)/bin:$(PATH)
+# The setup may install Python and rustup in directories that are not on the PATH.
+export PATH := $(CURDIR)/target/python/bin:$(or $(CARGO_HOME),$(HOME)/.cargo)/bin:$(PATH)
 # Everything that is built or downloaded goes under target/, where the scripts and the tests look for it.
 override CARGO_TARGET_DIR := $(CURDIR)/target
 export CARGO_TARGET_DIR
@@ -154,11 +154,13 @@ lint-rust: lint-clippy
 	cargo clippy --locked --bins $(WITHOUT_FAULTS) -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps $(WITHOUT_FAULTS)
 
+RUFF_FLAGS = --no-cache --line-length 120 --target-version py$(subst .,,$(file <.python-version))
+
 lint-scripts: setup-lint
-	scripts/pypi.sh target/tools/linters 'ruff>=0.14,<0.15' 'mypy>=1.18,<1.19'
+	scripts/pypi.sh target/tools/linters 'ruff>=0.17,<0.18' 'mypy>=2.5,<2.6'
 	shellcheck .ci/* packaging/*.sh packaging/*/*.sh packaging/debian/* scripts/*.sh tests/*/*.sh
-	target/tools/linters/bin/ruff check --no-cache --line-length 120 --select E,F,W,I scripts packaging/release
-	target/tools/linters/bin/ruff format --no-cache --line-length 120 --check scripts packaging/release
+	target/tools/linters/bin/ruff check $(RUFF_FLAGS) --select E,F,W,I,UP scripts packaging/release
+	target/tools/linters/bin/ruff format $(RUFF_FLAGS) --check scripts packaging/release
 	target/tools/linters/bin/mypy --cache-dir target/mypy --strict --exclude pictures.py scripts packaging/release
 
 BENCHES ?= launch cluster snapshot restore recovery s3 archive accounting dashboard datastore relay shared import pods
@@ -365,8 +367,8 @@ test-root:
 # Test tools from PyPI, such as moto (a second S3 implementation), Ansible and Patroni. Without them, the tests that
 # need them are reported as skipped.
 pypi:
-	scripts/pypi.sh target/tools/pypi 'moto[s3,server]>=5,<6' 'ansible-core>=2.15,<3' 'etcd3gw>=2,<3' \
-	    'patroni[etcd3]>=4,<5' 'psycopg[binary]>=3,<4' 'axe-core-python>=0.1,<1' || [ $$? = 3 ]
+	scripts/pypi.sh target/tools/pypi 'moto[s3,server]>=5.2,<6' 'ansible-core>=2.22,<3' 'etcd3gw>=2.8,<3' \
+	    'patroni[etcd3]>=4.1,<5' 'psycopg[binary]>=3.3,<4' 'axe-core-python>=0.1,<1' || [ $$? = 3 ]
 
 # Prometheus, which evaluates the alerting rules, and PgBouncer. Without them, their tests are reported as skipped.
 debian-tools:

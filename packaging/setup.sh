@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs any missing dependencies for a quick build (`setup.sh run`), an optimized build (`build`), packaging
 # (`dist`), a release (`release`), the linters (`lint`), the quick tests (`quick`), all tests (`test`) or benchmarking
-# (`bench`). It never removes a package, and never changes the user's default Rust toolchain or shell profile.
+# (`bench`). It never removes a package, and never changes the user's default toolchains or shell profile.
 #
 # If it cannot install a package, it names the package and fails. Packages that only some tests or benchmarks use are
 # optional, so the script names them and continues if it cannot get them.
@@ -17,6 +17,8 @@ has() { command -v "$1" >/dev/null 2>&1; }
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
 root=$(cd "$(dirname "$0")/.." && pwd)
+cd "$root"
+PATH=$root/target/python/bin:$PATH
 
 # The flags of the C compiler, conda and several test scripts cannot take such a path.
 case $what in run | quick | lint) ;; *)
@@ -45,8 +47,19 @@ foreign=$(find "$root/target" -maxdepth 3 -type d ! -user "$(id -u)" ! -writable
 required='' optional=''
 need() { has "$1" || [ -e "$1" ] || required="$required $2"; } # PROGRAM-OR-FILE PACKAGE
 want() { has "$1" || [ -e "$1" ] || optional="$optional $2"; } # PROGRAM-OR-FILE PACKAGE
-# Prefer the system Python, so that other users can run the programs that are installed with it.
-need_venv() { PATH=/usr/bin:$PATH python3 -c 'import ensurepip' 2>/dev/null || required="$required python3-venv"; }
+
+wanted_python=$(tr -d '[:space:]' <.python-version)
+has_python() {
+    present=$(python3 -c 'import ensurepip, platform; print(platform.python_version())' 2>/dev/null || true)
+    printf '%s\n' "$wanted_python" "${present:-0}" | sort -CV
+}
+# The system's Python installs uv, which installs the version that the scripts need.
+installs_python=''
+need_python() {
+    has_python && return
+    installs_python=yes
+    /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || required="$required python3-venv"
+}
 
 { has make && echo '#include <stdio.h>' | cc -E - >/dev/null 2>&1; } || required=' build-essential'
 need curl curl
@@ -65,20 +78,20 @@ case $what in
         # If root is needed anyway, also install what make test needs, so that it does not have to ask again.
         if [ -n "$required" ]; then
             want age age
-            want python3 python3
+            has_python || optional="$optional python3-venv"
         fi
         ;;
     lint)
         need shellcheck shellcheck
-        need_venv
+        need_python
         ;;
     quick)
         need age age
-        need python3 python3
+        need_python
         ;;
     test)
         need age age
-        need_venv
+        need_python
         want aws awscli
         want jq jq
         want mkfs.ext4 e2fsprogs
@@ -104,7 +117,7 @@ case $what in
         need buildah buildah
         need rpmbuild rpm
         need apt-get apt
-        need_venv
+        need_python
         ;;
     bench)
         need age age
@@ -170,15 +183,26 @@ elif [ -n "$required" ]; then
 fi
 [ -z "$optional" ] || say "cannot install these packages, so the tests that need them cannot run:$optional"
 
+install_python() {
+    uv=$root/target/python/uv
+    { has uv || { /usr/bin/python3 -m venv --clear "$uv" && "$uv/bin/pip" install --quiet uv; }; } &&
+        PATH=$PATH:$uv/bin UV_PYTHON_BIN_DIR=$root/target/python/bin timeout --foreground 600 \
+            uv python install --default --install-dir "$root/target/python/versions" "$wanted_python"
+}
+if [ -n "$installs_python" ]; then
+    say "installing Python $wanted_python in target/python (found ${present:-none})"
+    { install_python && hash -r && has_python; } ||
+        fail "cannot install Python $wanted_python. Put it first in the PATH as python3, and try again."
+fi
+
 wanted=$(sed -n 's/^rust-version = "\(.*\)".*/\1/p' "$root/Cargo.toml")
 has_rust() {
     present=$(rustc --version 2>/dev/null | cut -d ' ' -f 2)
     has cargo && printf '%s\n' "$wanted" "${present:-0}" | sort -CV
 }
-cd "$root"
 if ! has_rust; then
     # This is the version that CI uses.
-    toolchain=1.95.0
+    toolchain=1.100.1
     say "installing Rust $toolchain for this directory (found ${present:-none}, need $wanted)"
 
     if ! has rustup; then

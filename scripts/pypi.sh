@@ -16,11 +16,14 @@ unavailable() {
     exit 3
 }
 
-[ "$(cat "$dir/.complete" 2>/dev/null)" != "$*" ] || exit 0
+# Tests run the programs as other users, who may be unable to follow a link in this user's home directory.
+python=$(python3 -c 'import os, sys; print(os.path.realpath(sys.executable))') || unavailable 'Python is not installed'
+
+[ "$(cat "$dir/.complete" 2>/dev/null)" != "$python $*" ] || exit 0
 rm -rf "$dir"
-PATH=/usr/bin:$PATH python3 -m venv "$dir" >/dev/null 2>&1 ||
+"$python" -m venv "$dir" >/dev/null 2>&1 ||
     unavailable 'cannot create a virtual environment; install python3-venv'
 # The tests import few of the modules, so compiling all of them would take most of the time.
 log=$("$dir/bin/pip" install --quiet --no-compile --disable-pip-version-check "$@" 2>&1) ||
     unavailable "cannot install $*: $(printf '%s\n' "$log" | tail -n 3)"
-printf '%s\n' "$*" >"$dir/.complete"
+printf '%s\n' "$python $*" >"$dir/.complete"

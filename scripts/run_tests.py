@@ -5,8 +5,6 @@ Most tests wait for servers, so no fixed number of them keeps the CPUs busy with
 another test whenever the CPUs have time to spare. It never retries a test, and never counts a skipped test as passed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import ctypes

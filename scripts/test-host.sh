@@ -30,6 +30,7 @@ tools() {
     programs='podman conmon crun netavark aardvark-dns'
     # shellcheck disable=SC2086 # each program has a package of the same name
     "$(dirname "$self")/unpack.sh" "$tools/podman" "$programs" $programs libyajl2
+    # Milvus 2.3 has no packages for a current Python, so use the system's.
     /usr/bin/python3 -m venv --clear "$tools/pypi" >/dev/null 2>&1 || unavailable 'python3-venv is not installed'
     # The package milvus has the whole Milvus server. Its client needs older versions of setuptools and marshmallow.
     "$tools/pypi/bin/pip" install --quiet --disable-pip-version-check 'podman-compose>=1.6,<2' milvus==2.3.5 \

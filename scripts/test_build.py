@@ -1,7 +1,5 @@
 """Tests what the Makefile and the setup decide before anything is compiled. Stubs replace the programs that install."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -13,7 +11,7 @@ REPOSITORY = Path(__file__).resolve().parent.parent
 NOBODY = 65534
 # The files that the Makefile and the setup read.
 COPIED = ["Makefile", "Cargo.toml", "packaging/setup.sh", "packaging/jobs.sh", "packaging/etcd.lock"]
-COPIED += ["scripts/etcd-for-data.sh"]
+COPIED += ["scripts/etcd-for-data.sh", ".python-version"]
 # The programs that the quick build and the quick tests need.
 PROGRAMS = ["cc", "curl", "git", "objcopy", "zstd", "unzip", "protoc", "age", "cargo"]
 
@@ -33,6 +31,7 @@ class BuildTest(unittest.TestCase):
         for program in PROGRAMS:
             self.stub(program, "true")
         self.stub("rustc", "echo rustc 1.999.0")
+        self.stub("python3", "echo 3.999.0")
         self.stub("sudo", "exit 1")
         self.stub("apt-get", "exit 1")
 
@@ -137,6 +136,19 @@ class BuildTest(unittest.TestCase):
         code, output = self.run_as_user("packaging/setup.sh", "run")
         self.assertEqual(code, 0, output)
         self.assertEqual((self.directory / "calls").read_text(), "toolchain install\noverride set\n")
+
+    def test_old_python_is_replaced_for_the_clone_only(self) -> None:
+        self.clone.chmod(0o777)
+        self.stub("python3", "echo 3.9.2")
+        self.stub("uv", "exit 1")
+        self.assertEqual(self.run_as_user("make", "setup")[0], 0)
+        self.assert_refused(self.run_as_user("make", "setup-quick-test"), "cannot install Python")
+
+        self.stub("new-python", "echo 3.999.0")
+        self.stub("uv", 'install -D "$HOME/bin/new-python" "$UV_PYTHON_BIN_DIR/python3"')
+        code, output = self.run_as_user("make", "--eval", "version: setup-quick-test; @python3 -V", "version")
+        self.assertEqual(code, 0, output)
+        self.assertIn("3.999.0", output)
 
     def test_path_with_a_space_is_refused_only_where_it_cannot_work(self) -> None:
         self.clone = self.clone.rename(self.directory / "my clone")

@@ -1,7 +1,5 @@
 """Tests the conversion of a release's list of dependencies to CycloneDX."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the runner on shell scripts that behave like test executables."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import unittest

@@ -1,7 +1,5 @@
 """Tests the rules of tests/tiers.txt on a small table."""
 
-from __future__ import annotations
-
 import tempfile
 import unittest
 from pathlib import Path

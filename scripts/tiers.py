@@ -1,7 +1,5 @@
 """Reads and checks tests/tiers.txt, which assigns the tests to tiers, and marks the long tests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -14,7 +14,7 @@ cd "$(dirname "$0")/../.."
 target=$(cpu_of "$1")-unknown-linux-gnu
 
 zig=$PWD/target/tools/zig
-packages='ziglang==0.17.1 cargo-zigbuild==0.24.1'
+packages='ziglang==0.17.1 cargo-zigbuild==0.25.1'
 if [ "$(cat "$zig/.complete" 2>/dev/null)" != "$packages" ]; then
     python3 -m venv --clear "$zig"
     # shellcheck disable=SC2086 # a list of packages

@@ -6,8 +6,6 @@
 The same list always gives the same output. It has a timestamp only if SOURCE_DATE_EPOCH is set.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import os
