@@ -11,8 +11,9 @@ root=$(cd "$(dirname "$0")/.." && pwd)
 
 say() { printf 'build-checker: %s\n' "$*" >&2; }
 
-# Prefer the toolchain that built the pinned etcd, because its standard library is already compiled.
-PATH=$root/target/tools/go/bin:$PATH
+# If the installed Go is missing or too old, the go command downloads the version that go.mod asks for.
+PATH=$PATH:$root/target/tools/go/bin
+export GOTOOLCHAIN=auto
 command -v go >/dev/null 2>&1 || { say 'cannot build the checker, because Go is not installed'; exit 3; }
 mkdir -p "$dir"
 dir=$(cd "$dir" && pwd)

@@ -18,7 +18,7 @@ dir=$(cd "$dir" && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT INT TERM
 cd "$work"
-printf 'module example.com/coredns\n\ngo 1.26\n' >go.mod
+printf 'module example.com/coredns\n\ngo 1.27\n' >go.mod
 # Build the unmodified server, with only the plugins that this test needs.
 cat >main.go <<'MAIN'
 package main

@@ -21,7 +21,7 @@ dir=$(cd "$dir" && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT INT TERM
 cd "$work"
-printf 'module example.com/kine\n\ngo 1.26\n' >go.mod
+printf 'module example.com/kine\n\ngo 1.27\n' >go.mod
 tags=nats,sqlite_unlock_notify,sqlite_vtable,sqlite_stat4,sqlite_preupdate_hook,sqlite_math_functions,sqlite_dbstat,sqlite_column_metadata
 flags=-O2
 for one in ENABLE_COLUMN_METADATA ENABLE_DBPAGE_VTAB ENABLE_DBSTAT_VTAB ENABLE_MATH_FUNCTIONS ENABLE_MEMORY_MANAGEMENT ENABLE_STAT4 \
