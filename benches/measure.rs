@@ -49,8 +49,8 @@ pub fn mib(bytes: u64) -> f64 {
 /// `against`.
 pub fn row(name: &str, samples: &[Duration], aim_ms: Option<f64>, against: Option<&[Duration]>) {
     let (low, middle, high) = spread(samples);
-    let aim = aim_ms.map(|aim| format!("   aim < {aim:.0} ms")).unwrap_or_default();
-    let ratio = against.map(|other| format!("   quorate / this: {:.2}", spread(other).1 / middle)).unwrap_or_default();
+    let aim = aim_ms.map_or_default(|aim| format!("   aim < {aim:.0} ms"));
+    let ratio = against.map_or_default(|other| format!("   quorate / this: {:.2}", spread(other).1 / middle));
     println!("{name:<48} {middle:>9.0} ms    ({low:.0} to {high:.0}){aim}{ratio}");
 }
 

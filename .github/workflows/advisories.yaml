@@ -10,7 +10,7 @@ jobs:
   check:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     steps:
       - uses: actions/checkout@v4
         with:

@@ -11,7 +11,7 @@ jobs:
     timeout-minutes: 180
     container:
       # The pin keeps a new clippy from failing an unchanged commit. Use the same image in every workflow.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests mount file systems and create namespaces.
       options: --privileged --init --shm-size 8g
     steps:

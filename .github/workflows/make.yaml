@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 355
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests mount file systems and create namespaces.
       options: --privileged --init --shm-size 8g
     steps:

@@ -6,7 +6,7 @@ fn main() -> std::io::Result<()> {
     for interface in INTERFACES {
         println!("cargo::rerun-if-changed={interface}");
     }
-    let out = std::env::var_os("OUT_DIR").map(std::path::PathBuf::from).unwrap_or_default();
+    let out = std::env::var_os("OUT_DIR").map_or_default(std::path::PathBuf::from);
     tonic_prost_build::configure()
         .build_client(false)
         // Keys and values are reference-counted `Bytes`, so passing them on does not copy them.

@@ -172,7 +172,7 @@ fn with_guidance<T: CommandFactory>(mut error: clap::Error, argv: &[OsString]) -
         _ => return error,
     }
 
-    let rejected = guess::rejected_argument(&error).map(plain).unwrap_or_default();
+    let rejected = guess::rejected_argument(&error).map_or_default(plain);
     remove_unfair_suggestions(&mut error, &rejected);
 
     let is_long_flag = error.kind() == ErrorKind::UnknownArgument

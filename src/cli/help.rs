@@ -49,7 +49,7 @@ pub(super) fn abridge(command: Command, path: &str) -> Command {
 
     let is_repair = ["undelete", "revert"].contains(&path);
     let shared = if is_repair { "S3 and encrypted backups" } else { "S3" };
-    let after = command.get_after_help().map(|text| format!("{}\n\n", text.ansi())).unwrap_or_default();
+    let after = command.get_after_help().map_or_default(|text| format!("{}\n\n", text.ansi()));
     let after = format!("{after}The options for {shared} are listed in `quorate etcd-snapshot --help`.");
 
     let command = command.mut_args(|argument| {
@@ -78,7 +78,7 @@ fn with_command_sections(command: Command) -> Command {
     let section = |heading: &str, has: &dyn Fn(&str) -> bool| {
         let shown = command.get_subcommands().filter(|verb| !verb.is_hide_set() && has(verb.get_name()));
         let line = |verb: &Command| {
-            let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
+            let about = verb.get_about().map_or_default(ToString::to_string);
             format!("  {literal}{:<15}{literal:#}  {about}\n", verb.get_name())
         };
         format!("{header}{heading}:{header:#}\n{}\n", shown.map(line).collect::<String>())

@@ -128,7 +128,7 @@ fn render(page: &Page<'_>, pages: &[Page<'_>]) -> std::io::Result<Vec<u8>> {
         rest.control("SH", ["SUBCOMMANDS"]);
     }
     for verb in visible_subcommands(command) {
-        let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
+        let about = verb.get_about().map_or_default(ToString::to_string);
         rest.control("TP", []).text([roman(format!("{}(1)", page_name(name, verb)))]).text([roman(about)]);
     }
 

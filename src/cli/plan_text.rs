@@ -120,7 +120,7 @@ impl PlannedLoss<'_> {
     /// Gives a single total, or `None` if nothing is lost. The archive counts each key of a revision, but may end
     /// before the current data.
     fn describe(&self) -> Option<String> {
-        let prefixes = self.discards.map(|discards| discards.prefixes.as_slice()).unwrap_or_default();
+        let prefixes = self.discards.map_or_default(|discards| discards.prefixes.as_slice());
         let archived: u64 = prefixes.iter().map(|one| one.changes).sum();
         let total = self.loss.revisions.map(|revisions| revisions.max(archived));
 

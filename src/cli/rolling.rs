@@ -199,7 +199,7 @@ fn render_table(status: &RollingStatus) -> String {
 }
 
 fn stopped_servers(status: &RollingStatus) -> &[String] {
-    status.operation.as_ref().map(|operation| operation.stopped.as_slice()).unwrap_or_default()
+    status.operation.as_ref().map_or_default(|operation| operation.stopped.as_slice())
 }
 
 fn skipped_note(status: &RollingStatus) -> String {

@@ -135,7 +135,7 @@ async fn measure_external(config: &Config, etcd: &ExternalEtcd, top: usize) -> R
     let limits = SpaceLimits { quota: etcd.quota().await.unwrap_or(known), disk_free: None };
     let scratch_dir = &if status.is_some() { data.root().to_path_buf() } else { quorate_base::host::temp_dir() };
     let report = report::measure(MeasuredDatabase::External { etcd, scratch_dir }, limits, top).await?;
-    Ok(report.with_outlook(status.map(|status| status.space).unwrap_or_default()))
+    Ok(report.with_outlook(status.map_or_default(|status| status.space)))
 }
 
 fn delete_old_data(config: &Config, args: &SpaceArgs) -> Result<AppExitCode, AppError> {

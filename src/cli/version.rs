@@ -48,7 +48,7 @@ pub(super) fn run(args: &VersionArgs) -> Result<AppExitCode, AppError> {
         etcd_versions: embedded::versions(),
     };
     if !output::print_structured(&versions, args.output)? {
-        let commit = versions.commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
+        let commit = versions.commit.map_or_default(|commit| format!(" ({commit})"));
         let newer: Vec<String> = versions.etcd_versions.iter().skip(1).map(ToString::to_string).collect();
 
         // `packaging/install.sh` parses this line, so keep its wording.

@@ -148,7 +148,7 @@ impl SnapshotCopy {
             ignored: None,
             protection: None,
             manifest: None,
-            taken_at: clock::parse_rfc3339(&manifest.created).map(clock::unix_seconds).unwrap_or_default(),
+            taken_at: clock::parse_rfc3339(&manifest.created).map_or_default(clock::unix_seconds),
             name: manifest.name,
             node: non_empty(manifest.node),
             server: None,

@@ -185,7 +185,7 @@ impl CopyKeysRequest {
     /// the name of the data, and `last` is its revision, if that is known.
     #[must_use]
     pub fn command_line(&self, keys: &str, source: &str, last: Option<i64>) -> String {
-        let timeline = source.split_once(':').map(|(_, timeline)| format!(":{timeline}")).unwrap_or_default();
+        let timeline = source.split_once(':').map_or_default(|(_, timeline)| format!(":{timeline}"));
         let at = |revision: i64| quote(&format!("{revision}{timeline}"));
         let undone = self.revision.map(|before| before.saturating_add(1)).or(last);
         let earlier = self.revision.or(last);
@@ -200,7 +200,7 @@ impl CopyKeysRequest {
                 format!("quorate revert {keys} --to={}", earlier.map_or_else(|| quote(source), at))
             }
             _ => {
-                let revision = self.revision.map(|revision| format!(" --rev={revision}")).unwrap_or_default();
+                let revision = self.revision.map_or_default(|revision| format!(" --rev={revision}"));
                 let policy = if self.overwrite {
                     " --overwrite"
                 } else if self.skip_leased {

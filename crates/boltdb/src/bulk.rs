@@ -52,7 +52,7 @@ impl Leaf {
     }
 
     fn first_key(&self) -> Vec<u8> {
-        self.lengths.first().map(|(key, _)| self.bytes[..*key].to_vec()).unwrap_or_default()
+        self.lengths.first().map_or_default(|(key, _)| self.bytes[..*key].to_vec())
     }
 
     fn pairs(&self) -> Vec<LeafPair<'_>> {
@@ -326,7 +326,7 @@ impl<W: Write> BulkWriter<W> {
         let id = self.next_page;
         let elements: Vec<(&[u8], u64)> = children.iter().map(|child| (&child.first_key[..], child.page)).collect();
         self.write_page(&page::branch(id, &elements, PAGE_SIZE).ok_or_else(pair_too_large_error)?)?;
-        let first_key = children.first().map(|child| child.first_key.clone()).unwrap_or_default();
+        let first_key = children.first().map_or_default(|child| child.first_key.clone());
         self.add_child(level + 1, Child { first_key, page: id })
     }
 

@@ -233,7 +233,7 @@ impl<'f> BoltEditor<'f> {
 
     /// Appends a leaf with these pairs, and returns its first key and its page ID.
     fn put_pairs(&mut self, pairs: &[OwnedPair]) -> Result<Child, DatabaseCorruption> {
-        let first = pairs.first().map(|(key, _)| key.clone()).unwrap_or_default();
+        let first = pairs.first().map_or_default(|(key, _)| key.clone());
         let pairs: Vec<LeafPair<'_>> =
             pairs.iter().map(|(key, value)| LeafPair { key, value, is_bucket: false }).collect();
         Ok((first, self.put_leaf(&pairs)?))
@@ -262,7 +262,7 @@ impl<'f> BoltEditor<'f> {
         for index in 0..count {
             let (these, others) = rest.split_at(each + usize::from(index < larger));
             rest = others;
-            let first = these.first().map(|(key, _)| key.clone()).unwrap_or_default();
+            let first = these.first().map_or_default(|(key, _)| key.clone());
             let these: Vec<(&[u8], u64)> = these.iter().map(|(key, page)| (key.as_slice(), *page)).collect();
             branches.push((first, self.put_branch(&these)?));
         }

@@ -53,6 +53,6 @@ impl RecentRecords {
         let from = keyspace::revision_key(revision + 1);
         let mut collector = RecordCollector { from, records: Self::default(), room: Some(max_bytes) };
         database.walk_bucket_from(b"key", &from, &mut collector)?;
-        Ok(collector.room.map(|_| collector.records).unwrap_or_default())
+        Ok(collector.room.map_or_default(|_| collector.records))
     }
 }

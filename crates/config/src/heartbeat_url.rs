@@ -37,7 +37,7 @@ impl HeartbeatUrl {
         let scheme = given.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))?;
         let authority = given.authority().filter(|authority| is_valid_authority(authority))?.as_str();
         let (login, host) = authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
-        let query = given.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let query = given.query().map_or_default(|query| format!("?{query}"));
         let authorization = login.map(|login| {
             let (user, password) = login.split_once(':').unwrap_or((login, ""));
             let encoded = base64::encode(format!("{}:{}", percent_decode(user), percent_decode(password)));

@@ -169,7 +169,7 @@ pub fn unknown_variables<'v>(variables: impl Iterator<Item = &'v OsString>) -> V
 }
 
 fn variable_for_option(name: &str) -> String {
-    options::find(name).map(OptionSpec::variable).unwrap_or_default()
+    options::find(name).map_or_default(OptionSpec::variable)
 }
 
 /// Whether the configuration is loaded for a server or for another command. Some checks apply only to servers.

@@ -141,7 +141,7 @@ pub(super) fn check_value(spec: &OptionSpec, text: &str, origin: &OptionOrigin, 
         };
 
         let invisible = text.chars().find_map(yaml::describe_invisible);
-        let invisible = invisible.map(|name| format!("; it contains {name}")).unwrap_or_default();
+        let invisible = invisible.map_or_default(|name| format!("; it contains {name}"));
         problems.push(ConfigProblem::new(origin.clone(), message + &invisible).about(spec));
     } else if let Some((kind, why)) = normalize::find_mistake(spec, text) {
         problems.push(ConfigProblem::new(origin.clone(), format!("`{}` {why}", spec.name)).about(spec).with_kind(kind));

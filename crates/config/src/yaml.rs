@@ -433,6 +433,19 @@ mod tests {
         }
     }
 
+    /// A stricter parser would keep a server with such a file from starting after an upgrade.
+    #[test]
+    fn harmless_deviations_from_yaml_are_accepted() {
+        for (yaml, expected) in [
+            ("# \u{1b}[0m pasted from a terminal\na: [b]\n", "b"),
+            ("# decoded twice: \u{e2}\u{80}\u{99}\na: [b]\n", "b"),
+            ("a:\n  - \"b\n  c\"\n", "b c"),
+        ] {
+            let entries = read(yaml).unwrap();
+            assert_eq!(entries[0].1.value, YamlValue::List(vec![text(2, expected)]), "{yaml:?}");
+        }
+    }
+
     #[test]
     fn nothing_and_comments_are_an_empty_configuration() {
         for empty in ["", "# only a comment\n", "---\n", "~\n"] {

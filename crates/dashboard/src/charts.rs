@@ -88,13 +88,13 @@ async fn load_schedule_chart(
 ) -> Markup {
     let (found, settings) =
         tokio::join!(catalog::collect(dashboard, status), dashboard.target.get(endpoints::SETTINGS, REQUEST_TIMEOUT));
-    let rows = found.map(|found| found.rows).unwrap_or_default();
+    let rows = found.map_or_default(|found| found.rows);
     let next = status.snapshots.next.as_deref().and_then(parse_time);
     let now = clock::unix_seconds(clock::now());
     let slots = rows.iter().map(|row| row.at.saturating_sub(GRACE_SECONDS));
     let period = Period::covering(sample_times(histories).chain(slots), now);
     let period = Period { end: next.unwrap_or(now).clamp(now, now + DAY), ..period };
-    settings.map(|settings| schedule_chart(&period, &settings, &rows, histories, next)).unwrap_or_default()
+    settings.map_or_default(|settings| schedule_chart(&period, &settings, &rows, histories, next))
 }
 
 /// The time axis of a chart, in Unix seconds.

@@ -21,7 +21,7 @@ pub fn render_section(status: &ServerStatus, now: u64) -> Markup {
                     @for incident in incidents.iter().take(MAX_SHOWN) {
                         li {
                             time datetime=(incident.time) {
-                                strong { (parse_time(&incident.time).map(|at| format_time(at, now)).unwrap_or_default()) }
+                                strong { (parse_time(&incident.time).map_or_default(|at| format_time(at, now))) }
                             }
                             " " (incident.description())
                         }

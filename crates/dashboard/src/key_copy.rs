@@ -155,7 +155,7 @@ fn render_preview(session: &BrowserSession, request: &CopyKeysRequest, preview: 
     let keys = spell_count(written, "key");
     let words = ActionWords::of(request);
 
-    let revision = request.revision.map(|revision| revision.to_string()).unwrap_or_default();
+    let revision = request.revision.map_or_default(|revision| revision.to_string());
     let selection = [
         (selection_param(request.exact), &*request.prefix),
         ("rev", &revision),

@@ -224,7 +224,7 @@ impl ShownKey {
     fn render_pair(&self, left: &ValuePane<'_>, right: &ValuePane<'_>) -> Markup {
         let is_readable = |(old, new): &(&KeyVersion, &KeyVersion)| !old.fields.is_empty() && !new.fields.is_empty();
         let objects = left.value.zip(right.value).filter(is_readable).filter(|_| !self.is_hidden);
-        let differences = objects.map(|(old, new)| fields::differences(&old.fields, &new.fields)).unwrap_or_default();
+        let differences = objects.map_or_default(|(old, new)| fields::differences(&old.fields, &new.fields));
         html! {
             @if !differences.is_empty() {
                 p.note { "Only the first value has the lines with -, and only the second has those with +." }
@@ -236,7 +236,7 @@ impl ShownKey {
 
     /// Renders a value with the ways to copy it. Lines that `other` does not have are highlighted.
     fn render_pane(&self, pane: &ValuePane<'_>, other: Option<&KeyVersion>) -> Markup {
-        let revision = pane.revision.map(|revision| revision.to_string()).unwrap_or_default();
+        let revision = pane.revision.map_or_default(|revision| revision.to_string());
         let is_inexact =
             |shown: &KeyVersion| shown.value.binary.is_some() || shown.value.is_escaped || shown.value.is_truncated;
         html! {
@@ -259,7 +259,7 @@ impl ShownKey {
         } else {
             format!("{} {}", with_given_flags("quorate etcd-snapshot get"), quote(&pane.from.source))
         };
-        let revision = pane.revision.map(|revision| format!(" --rev={revision}")).unwrap_or_default();
+        let revision = pane.revision.map_or_default(|revision| format!(" --rev={revision}"));
         let command = format!("{command}{revision} {} | head -c -1 > value.bin", key_source::positional(&key));
         html! { details { summary { "Save the exact bytes" } (next_step::render_command(&command)) } }
     }

@@ -131,7 +131,7 @@ pub async fn render_suggestions(dashboard: &DashboardContext) -> Markup {
     let listing = dashboard.target.stream(endpoints::LIST_SNAPSHOTS, &request, STALL_TIMEOUT, |_, _, _| {});
     let listed: Option<ListSnapshotsResponse> =
         tokio::time::timeout(SUGGESTIONS_TIMEOUT, listing).await.ok().and_then(Result::ok);
-    let mut items = listed.map(|listed| listed.items).unwrap_or_default();
+    let mut items = listed.map_or_default(|listed| listed.items);
     items.sort_by_key(|item| std::cmp::Reverse(item.created));
     html! { datalist id="sources" { @for item in items.iter().take(MAX_SUGGESTIONS) { option value=(item.name) {} } } }
 }

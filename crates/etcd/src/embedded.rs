@@ -67,7 +67,7 @@ pub fn program_name(program: &str, version: Option<EtcdVersion>) -> String {
     let is_wanted = |name: &&str| {
         name.split_once('/').is_some_and(|(dir, file)| file == program && dir.parse::<EtcdVersion>().ok() == version)
     };
-    let programs = payload().ok().flatten().map(|payload| payload.programs.as_slice()).unwrap_or_default();
+    let programs = payload().ok().flatten().map_or_default(|payload| payload.programs.as_slice());
     programs.iter().map(|found| found.name.as_str()).find(is_wanted).unwrap_or(program).to_owned()
 }
 

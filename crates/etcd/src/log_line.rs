@@ -93,7 +93,7 @@ pub(super) fn is_last_word(line: &str) -> bool {
 pub(super) fn reason_line(line: &str) -> String {
     let entry = parse_line(line);
     let text = |name: &str| entry.fields.get(name).and_then(|value| value.as_str());
-    let error = text("error").or_else(|| text("err")).map(|error| format!(": {error}")).unwrap_or_default();
+    let error = text("error").or_else(|| text("err")).map_or_default(|error| format!(": {error}"));
     let text = quorate_base::text::escape_control(&format!("{}{error}", entry.message));
     text.chars().take(MAX_REASON_CHARS).collect()
 }
@@ -202,7 +202,7 @@ fn subject(line: &LogLine) -> &str {
 pub fn short(line: &str) -> String {
     let entry = parse_line(line);
     let text = |name: &str| entry.fields.get(name).and_then(|value| value.as_str());
-    let error = text("error").or_else(|| text("err")).map(|error| format!(": {error}")).unwrap_or_default();
+    let error = text("error").or_else(|| text("err")).map_or_default(|error| format!(": {error}"));
     quorate_base::text::escape_control(&format!("{:<5} {}{error}", entry.level, entry.message))
 }
 

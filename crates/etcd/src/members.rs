@@ -192,7 +192,7 @@ impl EtcdClient {
         let added = with_request_timeout(self.client.member_add([peer_url.to_owned()], Some(options))).await;
         let added = added.map_err(|error| MembershipError::from_client_error(act, error))?;
         let members = added.member_list().iter().map(to_listed_member).collect();
-        let learner = added.member().map(to_listed_member).unwrap_or_default();
+        let learner = added.member().map_or_default(to_listed_member);
         Ok((learner, members))
     }
 

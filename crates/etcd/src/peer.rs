@@ -130,7 +130,7 @@ pub(crate) fn get_with_headers<'a>(
             let answer = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap_or_default()).await?;
             let status = answer.status();
             let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES).collect().await;
-            let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+            let body = body.map_or_default(http_body_util::Collected::to_bytes);
             Ok::<_, hyper::Error>((status, String::from_utf8_lossy(&body).into_owned()))
         };
 

@@ -140,7 +140,7 @@ impl ClientCertDir<'_> {
     fn existing_certificate(&self, name: &str, authority: &CertificateAuthority) -> Result<Option<Vec<u8>>, PkiError> {
         let Some(pem) = self.read(CERTIFICATE_FILE)? else {
             // If the CA file contains this cluster's CA, then quorate also wrote the key.
-            let authorities = self.read(AUTHORITY_FILE)?.map(|pem| der_certificates(&pem)).unwrap_or_default();
+            let authorities = self.read(AUTHORITY_FILE)?.map_or_default(|pem| der_certificates(&pem));
             let is_ours = authorities.iter().any(|der| authority.file().all().contains(&der.as_slice()));
             let is_free = is_ours || self.dir.stat(KEY_FILE)?.is_none();
             return if is_free { Ok(None) } else { Err(PkiError::OfAnotherProgram(self.path.join(KEY_FILE))) };

@@ -131,8 +131,7 @@ pub(super) fn parse_leaf_facts(
         .subject_alternative_name()
         .ok()
         .flatten()
-        .map(|names| names.value.general_names.iter().filter_map(alt_name_text).collect())
-        .unwrap_or_default();
+        .map_or_default(|names| names.value.general_names.iter().filter_map(alt_name_text).collect());
     Some(LeafFacts {
         not_before: to_system_time(parsed.validity().not_before),
         not_after: to_system_time(parsed.validity().not_after),

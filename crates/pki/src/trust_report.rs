@@ -21,7 +21,7 @@ fn quoted(der: &[u8]) -> String {
 
 /// Like [`quoted`], with the expiry, because a CA's successor often has the same name.
 fn with_expiry(der: &[u8]) -> String {
-    format!("{} (valid until {})", quoted(der), x509::not_after(der).map(clock::rfc3339).unwrap_or_default())
+    format!("{} (valid until {})", quoted(der), x509::not_after(der).map_or_default(clock::rfc3339))
 }
 
 /// Describes the issuers that etcd's ports trust beyond the cluster's own CAs, or returns `None` if there are none.
@@ -114,7 +114,7 @@ impl RevocationPlan {
 /// Names the signing CAs in `bundle`, so that the operator can spot a wrong directory.
 #[must_use]
 pub fn describe(bundle: &CaBundle) -> String {
-    let name = |ca| bundle.get(ca).file().signing().map(with_expiry).unwrap_or_default();
+    let name = |ca| bundle.get(ca).file().signing().map_or_default(with_expiry);
     format!("new server CA: {}\nnew peer CA: {}\n", name(SERVER_CA), name(PEER_CA))
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
 
 /// Returns the subject, for use in a message.
 pub(crate) fn subject(der: &[u8]) -> String {
-    parse(der).map(|parsed| escape_control(&parsed.subject().to_string())).unwrap_or_default()
+    parse(der).map_or_default(|parsed| escape_control(&parsed.subject().to_string()))
 }
 
 pub(crate) fn public_key(der: &[u8]) -> Option<Vec<u8>> {

@@ -152,7 +152,7 @@ pub fn check_member(record: &ClusterRecord, in_log: &str, files: &Path) -> Resul
         return Ok(());
     }
     let known = record.servers.iter().find(|server| server.member_id == in_log);
-    let node = known.map(|server| format!(" ({})", recorded_node(server))).unwrap_or_default();
+    let node = known.map_or_default(|server| format!(" ({})", recorded_node(server)));
     Err(ForeignMemberData {
         whose: format!("member {in_log}{node}"),
         own: record.member_id.clone(),

@@ -405,7 +405,7 @@ fn restore_redundancy_step(down: &[&ObservedServer], invocation: &CliInvocation)
             Advice::new(text, silent.iter().map(|node| check_service(node)).chain([remove]))
         }
         // The launcher is running, so the server's own problem needs to be fixed.
-        None => down.first().map(|server| unhealthy_etcd_step(server, invocation)).unwrap_or_default(),
+        None => down.first().map_or_default(|server| unhealthy_etcd_step(server, invocation)),
     }
 }
 
@@ -562,7 +562,7 @@ fn mixed_versions_problem(servers: &[ObservedServer], invocation: &CliInvocation
         return None;
     }
 
-    let oldest = nodes.values().next().map(|on| listed(on)).unwrap_or_default();
+    let oldest = nodes.values().next().map_or_default(|on| listed(on));
     let each = nodes.iter().map(|((major, minor), on)| format!("{major}.{minor} on {}", listed(on)));
     Some(problem(
         HealthCondition::Degraded,

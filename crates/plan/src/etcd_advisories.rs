@@ -94,7 +94,7 @@ pub fn auth_bypass_warning(
 ) -> Option<SecurityWarning> {
     let (version, fix) = versions.into_iter().filter_map(|version| Some((version, fixing_release(version)?))).min()?;
     let describe = |(flaw, fix): (&AuthBypass, EtcdVersion)| {
-        let advisory = flaw.advisory.map(|id| format!("{id}, ")).unwrap_or_default();
+        let advisory = flaw.advisory.map_or_default(|id| format!("{id}, "));
         format!("{} ({advisory}fixed in {fix})", flaw.effect)
     };
     let flaws: Vec<String> = flaws_of(version).map(describe).collect();

@@ -342,7 +342,7 @@ mod tests {
             ("3.6.14", "3.5.30", &with("3.7.1"), &["node2", "downgrade"]),
         ] {
             let refusal = check_rolling(last.parse().unwrap(), next.parse().unwrap(), running).err();
-            let said = refusal.map(|why| format!("{why}; {}", why.next_step().unwrap())).unwrap_or_default();
+            let said = refusal.map_or_default(|why| format!("{why}; {}", why.next_step().unwrap()));
             assert_eq!(said.is_empty(), facts.is_empty(), "{last} -> {next}: {said}");
             assert!(facts.iter().all(|fact| said.contains(fact)), "{last} -> {next}: {said}");
         }

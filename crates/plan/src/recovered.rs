@@ -129,7 +129,7 @@ impl StartBlocked {
             (self.on_each_node(stop), Some(self.on_each_node(|node| rejoin(node).and_start())))
         };
 
-        let last_step = after.as_ref().map(|after| format!("\n      On {nodes}: {after}")).unwrap_or_default();
+        let last_step = after.as_ref().map_or_default(|after| format!("\n      On {nodes}: {after}"));
         let text = format!(
             "choose which data to keep. The other data is only moved aside.\n    \
              To keep the data of {nodes}, run this here:\n      {join_them}\n    \
@@ -143,7 +143,7 @@ impl StartBlocked {
     /// Returns the `steps` for all servers of the previous cluster, with the text for one of them.
     fn on_each_node(&self, steps: impl Fn(&str) -> Advice) -> Advice {
         let all: Vec<Advice> = self.previous.nodes.iter().map(|node| steps(node)).collect();
-        let text = all.first().map(|first| first.text.clone()).unwrap_or_default();
+        let text = all.first().map_or_default(|first| first.text.clone());
         Advice::new(text, all.into_iter().flat_map(|one| one.actions))
     }
 }

@@ -274,6 +274,17 @@ mod tests {
         slots
     }
 
+    /// A stricter parser would keep a server with such a schedule from starting after an upgrade.
+    #[test]
+    fn lenient_expressions_keep_their_meaning() {
+        let from = at("2026-01-01T00:00:00+01:00");
+        let to = at("2026-01-06T00:00:00+01:00");
+
+        for (lenient, standard) in [("0 0/6 * * *", "0 */6 * * *"), ("0 0 5, * *", "0 0 5 * *")] {
+            assert_eq!(taken(&schedule(lenient), &from, &to), taken(&schedule(standard), &from, &to), "{lenient}");
+        }
+    }
+
     #[test]
     fn expressions_are_checked() {
         for good in

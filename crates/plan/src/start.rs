@@ -55,7 +55,7 @@ impl KnownSnapshot {
 
 impl fmt::Display for KnownSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let revision = self.revision.map(|revision| format!(", revision {revision}")).unwrap_or_default();
+        let revision = self.revision.map_or_default(|revision| format!(", revision {revision}"));
         let verified = if self.is_verified { "" } else { ", not verified" };
         let verb = if is_moment(&self.name) { "archived" } else { "taken" };
         write!(f, "{}, {verb} {}{revision}{verified} (in {})", self.name, self.taken, self.place)
@@ -124,7 +124,7 @@ impl StartPlan {
             member_name: self.name.clone(),
             servers: vec![ServerRecord { name: self.name.clone(), ..ServerRecord::default() }],
             etcd_version: Some(binary),
-            other: remembered.map(|cluster| cluster.other).unwrap_or_default(),
+            other: remembered.map_or_default(|cluster| cluster.other),
             ..ClusterRecord::default()
         }
     }

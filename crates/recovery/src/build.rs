@@ -389,7 +389,7 @@ fn finish_data_dir(
     // Start syncing early, so that writeback overlaps with the inspection.
     std::thread::scope(|scope| {
         let early = scope.spawn(|| durable::sync(file, &path));
-        let dropped = leases.as_ref().map(DroppedLeases::from_table).unwrap_or_default();
+        let dropped = leases.as_ref().map_or_default(DroppedLeases::from_table);
         let edited = edit_database(file, &path, spec, leases, origin)?;
         let (inspection, size) = inspect_and_repair(file, &path, origin)?;
         early.join().map_err(|_| BuildError::WorkerPanicked)??;

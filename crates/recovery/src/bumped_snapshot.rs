@@ -38,7 +38,7 @@ pub fn bump_copy(
     let origin = &source.path;
     let leases = if how.keeps_leases { None } else { Some(read_leases(source, &JobControl::default())) };
     let leases = leases.transpose().map_err(|error| VerifyError::of(error, origin, None))?;
-    let dropped = leases.as_ref().map(DroppedLeases::from_table).unwrap_or_default();
+    let dropped = leases.as_ref().map_or_default(DroppedLeases::from_table);
 
     // The editor appends pages, so the old checksum has to go first.
     durable::set_length(file, path, source.database_size)?;

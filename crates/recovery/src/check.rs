@@ -212,7 +212,7 @@ impl RecoveryOperation<'_> {
                 let etcd = self.data.etcd();
                 let invocation = Box::new(self.config.invocation.clone());
                 let newest = self.suggested_snapshot.clone().map(Box::new);
-                let others = before.map(reset_check::other_nodes).unwrap_or_default();
+                let others = before.map_or_default(reset_check::other_nodes);
                 return Err(ResetError::NoData { etcd, invocation, newest, others }.into());
             }
             DataState::MissingWal => return Err(ResetError::MissingWal(self.data.etcd()).into()),

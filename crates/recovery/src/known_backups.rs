@@ -308,7 +308,7 @@ pub async fn point_before(config: &Config, data: &DataDir, operation: &str, data
 
 /// Returns the marks that are stored with this server's backups, or in its own record.
 pub async fn local_marks(config: &Config, data: &DataDir) -> Vec<DoubtMark> {
-    locator(config, data).local_catalog().await.map(|catalog| catalog.facts.marks.clone()).unwrap_or_default()
+    locator(config, data).local_catalog().await.map_or_default(|catalog| catalog.facts.marks.clone())
 }
 
 /// Returns the advice for a former member without data, in case the other members have lost their data too.

@@ -196,7 +196,6 @@ impl LateWriteCheck {
     }
 
     /// Returns the cluster whose writes the bucket is gaining right now, if it is.
-    #[must_use]
     pub fn writing_cluster(mut self) -> BoxFuture<'static, Option<PreviousCluster>> {
         Box::pin(async move {
             let (uploads, newest) = self.newest().await?;

@@ -32,7 +32,7 @@ impl ListedServers {
         let Some(token) = &config.token else { return found };
         let asked = config.servers.iter().filter(|url| !config.is_own(url)).map(|url| async move {
             let opened = with_timeout(RESPONSE_TIMEOUT, url, RemoteConnection::open_unless_self(url, token, instance));
-            let cluster_id = opened.await?.challenge.take().map(|said| said.cluster_id).unwrap_or_default();
+            let cluster_id = opened.await?.challenge.take().map_or_default(|said| said.cluster_id);
             Ok(AcceptingServer { url: url.clone(), cluster_id })
         });
         for answer in join_all(asked).await {

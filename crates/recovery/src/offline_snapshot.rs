@@ -83,7 +83,7 @@ pub async fn save(
     let facts = client::SourceMemberStatus {
         member_id: known.member_id,
         cluster_id: known.cluster_id,
-        version: known.etcd_version.map(|version| version.to_string()).unwrap_or_default(),
+        version: known.etcd_version.map_or_default(|version| version.to_string()),
         db_size: 0,
         alarms: Vec::new(),
     };

@@ -178,7 +178,7 @@ async fn standing_in_stores(locator: &SnapshotLocator, cluster_id: &str, revisio
         Ok(Ok(catalog)) => Ok(catalog),
         Ok(Err(_)) | Err(_) => locator.local_catalog().await,
     };
-    catalog.map(|catalog| catalog.standing_of_copy(cluster_id, revision)).unwrap_or_default()
+    catalog.map_or_default(|catalog| catalog.standing_of_copy(cluster_id, revision))
 }
 
 /// Returns a warning if the snapshot at `path`, which has no manifest, may be from a member with wrong data. It is for

@@ -254,7 +254,7 @@ impl RecoveryOperation<'_> {
                 .map(|cluster| cluster.epoch)
                 .max(lives.last().map(|life| life.epoch))
                 .map_or(1, |epoch| epoch + 1),
-            member_id: own.map(|member| format!("{:x}", member.id)).unwrap_or_default(),
+            member_id: own.map_or_default(|member| format!("{:x}", member.id)),
             member_name: spec.name.clone(),
             servers,
             etcd_version: Some(self.program.version),
@@ -272,7 +272,7 @@ impl RecoveryOperation<'_> {
             former_servers,
             lineage_is_partial: false,
             removal: None,
-            other: before.map(|cluster| cluster.other.clone()).unwrap_or_default(),
+            other: before.map_or_default(|cluster| cluster.other.clone()),
         }
     }
 

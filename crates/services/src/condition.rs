@@ -38,7 +38,7 @@ const SLOW_START_THRESHOLD: Duration = Duration::from_secs(15);
 /// Assesses this server, including the problems that it observes on the other servers.
 #[must_use]
 pub fn assess_now(state: &ServerState) -> HealthAssessment {
-    let seen = state.view.latest().map(|view| view.servers.clone()).unwrap_or_default();
+    let seen = state.view.latest().map_or_default(|view| view.servers.clone());
     assess(&ServerFacts {
         servers: seen,
         incident_problems: state.incidents.problems(),
@@ -165,13 +165,13 @@ fn collect_facts(state: &ServerState) -> ServerFacts {
         not_serving,
         database_remedy: if let EtcdHealth::NoDatabase { next, .. } = &health { next.clone() } else { None },
         shares_database: state.context.binary.datastore.is_shared(),
-        differing_copies: health.facts().map(|facts| facts.differing_copies.clone()).unwrap_or_default(),
+        differing_copies: health.facts().map_or_default(|facts| facts.differing_copies.clone()),
         wrong_members: marks::wrong_members(&state.context),
         split_sides: splits::sides(&state.context),
         clone_url: health.facts().ok().and_then(|facts| facts.clone_url.clone()),
         is_settling,
         is_running: child.state.is_alive(),
-        alarms: health.facts().map(|facts| facts.alarms.clone()).unwrap_or_default(),
+        alarms: health.facts().map_or_default(|facts| facts.alarms.clone()),
         alarmed_nodes: alarmed_nodes(&state.context),
         quotas: quotas(state),
         db_size: state.context.db_size().map_or(0, |size| size.file),

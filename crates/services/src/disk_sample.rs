@@ -244,7 +244,7 @@ pub fn measure_breakdown(data: &DataDir, snapshots: &Path) -> DiskBreakdown {
 
     let mut groups: BTreeMap<String, SnapshotGroup> = BTreeMap::new();
     for listed in list::list(snapshots).unwrap_or_default() {
-        let base = listed.manifest.map(|manifest| manifest.base).unwrap_or_default();
+        let base = listed.manifest.map_or_default(|manifest| manifest.base);
         let group = groups.entry(base.clone()).or_insert_with(|| SnapshotGroup { base, ..SnapshotGroup::default() });
         group.count += 1;
         group.bytes += listed.size;

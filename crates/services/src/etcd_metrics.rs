@@ -124,7 +124,7 @@ impl EtcdMetrics {
     /// Returns the WAL fsync durations since etcd started. The histogram is empty if etcd does not respond.
     pub async fn fsync_histogram(&self, max_age: Duration) -> LatencyHistogram {
         let page = self.page(max_age, FETCH_TIMEOUT).await;
-        page.map(|page| LatencyHistogram::parse(&page, FSYNC_METRIC)).unwrap_or_default()
+        page.map_or_default(|page| LatencyHistogram::parse(&page, FSYNC_METRIC))
     }
 
     async fn reuse_or(&self, max_age: Duration, fetch: impl Future<Output = Option<Arc<str>>>) -> Option<Arc<str>> {

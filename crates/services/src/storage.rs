@@ -174,7 +174,7 @@ fn watched_disk(path: PathBuf) -> WatchedDisk {
 
 fn observe_storage(data: &DataDir, status: &ChildStatus, files: &mut EtcdFiles) -> StorageFacts {
     let pid = if status.state.is_alive() { status.pid } else { None };
-    let [mut database, mut log] = pid.map(|pid| files.presence(data, pid)).unwrap_or_default();
+    let [mut database, mut log] = pid.map_or_default(|pid| files.presence(data, pid));
     let is_fine = |presence: &FilePresence| matches!(presence, FilePresence::Unknown | FilePresence::Present);
     let are_fine = is_fine(&database) && is_fine(&log);
     if !are_fine && let Some(pid) = pid {
@@ -188,7 +188,7 @@ fn observe_storage(data: &DataDir, status: &ChildStatus, files: &mut EtcdFiles) 
     if let Some(usage) = &mut data_disk.usage {
         usage.is_read_only |= is_refused;
     }
-    let places = files.known.clone().map(|known| known.map(|file| file.path).unwrap_or_default());
+    let places = files.known.clone().map(|known| known.map_or_default(|file| file.path));
     StorageFacts { database, log, places, data_disk: Some(data_disk), ..StorageFacts::default() }
 }
 

@@ -110,7 +110,7 @@ pub async fn check_own(
 
 /// Returns the oldest version that a responding member runs, which is the version that a new member should get.
 pub async fn oldest_running_version(cluster: &ClusterService) -> EtcdVersion {
-    let members = cluster.facts().map(|facts| facts.member_list).unwrap_or_default();
+    let members = cluster.facts().map_or_default(|facts| facts.member_list);
     let versions = member_versions(&cluster.context, &members).await;
     versions.into_iter().map(|(_, version)| version).fold(cluster.context.binary.version, Ord::min)
 }

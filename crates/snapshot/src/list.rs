@@ -44,7 +44,7 @@ impl ListedSnapshot {
     /// Creates an unverified entry from a manifest alone.
     #[must_use]
     pub fn of_manifest(name: String, manifest: Manifest) -> Self {
-        let created = clock::parse_rfc3339(&manifest.created).map(clock::unix_seconds).unwrap_or_default();
+        let created = clock::parse_rfc3339(&manifest.created).map_or_default(clock::unix_seconds);
         Self { name, size: manifest.size, created, status: SnapshotStatus::Unverified, manifest: Some(manifest) }
     }
 }
@@ -204,7 +204,7 @@ pub fn at(path: &Path) -> Option<ListedSnapshot> {
 /// order.
 fn creation_time(manifest: Option<&Manifest>, name: &str, found: &fs::Metadata) -> u64 {
     let written = manifest.and_then(|manifest| clock::parse_rfc3339(&manifest.created)).map(clock::unix_seconds);
-    let modified = || found.modified().map(clock::unix_seconds).unwrap_or_default();
+    let modified = || found.modified().map_or_default(clock::unix_seconds);
     written.or_else(|| snapshot_name::taken_at(name)).unwrap_or_else(modified)
 }
 

@@ -362,7 +362,7 @@ impl OneShotBackup<'_> {
             dry_run: false,
         };
         let stores = SnapshotStores {
-            dir: local.map(|store| store.0).unwrap_or_default(),
+            dir: local.map_or_default(|store| store.0),
             owner: SnapshotOwner::named(&self.node).in_cluster(&saved.cluster_id),
             whose: SearchScope::Server,
             s3: self.s3.clone(),

@@ -288,7 +288,7 @@ impl Provenance {
         let is_safety_copy = manifest.base == NamePrefix::pre_restore().to_string();
         let named = NamedAs { folder, is_latest, is_moment: false, is_safety_copy };
         let point = catalog.timeline_of(&listed).map(|timeline| ArchivePoint { timeline, revision: manifest.revision });
-        let mut found = point.map(|point| Self::of_point(catalog, point, named)).unwrap_or_default();
+        let mut found = point.map_or_default(|point| Self::of_point(catalog, point, named));
 
         doubt::flag(&catalog.facts.marks, &mut listed);
         found.disputed = catalog.dispute_of_snapshot(&listed);

@@ -125,7 +125,6 @@ impl ChildError {
 ///
 /// If the local copy of a shared database becomes outdated or damaged, the process re-executes itself with the same
 /// process ID.
-#[must_use]
 pub fn run(arguments: &[String]) -> ExitCode {
     let (questions, given): (Vec<_>, Vec<_>) =
         arguments.iter().cloned().partition(|one| matches!(one.trim_start_matches('-'), "version" | "help"));

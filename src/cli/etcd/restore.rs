@@ -191,7 +191,7 @@ fn confirm_restore(
         (Some(request_dry_run(target, preview)?), "Restore the snapshot on all servers, and lose all later writes?")
     };
 
-    output::print_stderr(&plan.as_ref().map(format_plan).unwrap_or_default());
+    output::print_stderr(&plan.as_ref().map_or_default(format_plan));
     confirm::confirm_backup(question, false, plan.as_ref().and_then(|plan| plan.origin.as_ref()))?;
     Ok(if is_newest { None } else { plan.and_then(|plan| plan.exact_name) })
 }

@@ -136,7 +136,7 @@ fn render_table(items: &[ServerSaveResult]) -> String {
             let _ = writeln!(text, "uploaded by {} to {}", escape_control(&item.node), escape_control(url));
         }
         if let Some(failure) = &item.failure {
-            let because = failure.because_line().map(|why| format!(": {why}")).unwrap_or_default();
+            let because = failure.because_line().map_or_default(|why| format!(": {why}"));
             let _ = writeln!(text, "{}: {}{because}", escape_control(&item.node), failure.message);
         }
     }

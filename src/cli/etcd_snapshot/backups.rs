@@ -181,7 +181,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
     // The figure is about the server's own bucket, so it would mislead beside any other listing.
     let is_own = args.verb.is_none() && args.url.is_none() && context.stores.overrides.is_empty();
     let status = if is_own { block_on(fetch_fresh(&context.stores.data, STATUS_TIMEOUT))?.ok() } else { None };
-    let (at_risk, warnings) = status.map(|status| (status.at_risk, status.warnings)).unwrap_or_default();
+    let (at_risk, warnings) = status.map_or_default(|status| (status.at_risk, status.warnings));
 
     let mut catalog = block_on(async {
         context.flush_archive().await;
@@ -199,7 +199,7 @@ pub(in crate::cli) fn run(given: &RawOptions, args: &BackupsArgs) -> Result<AppE
 
             if let Err(doubt) = block_on(catalog.refuse_contested_newest())? {
                 let doubt = doubt.to_report();
-                let next = doubt.next.as_deref().map(|next| output::format_next_step(next, 2)).unwrap_or_default();
+                let next = doubt.next.as_deref().map_or_default(|next| output::format_next_step(next, 2));
                 let what = doubt.message_with_causes();
                 let warning = format_warning(&format!("a restore would stop: {what}"));
                 output::print_stderr(&(warning + &next));

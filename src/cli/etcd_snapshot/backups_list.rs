@@ -315,7 +315,7 @@ pub(super) fn print(
     }
 
     if let Some(risk) = at_risk {
-        let remedy = risk.remedy().map(|remedy| labelled_row("", remedy)).unwrap_or_default();
+        let remedy = risk.remedy().map_or_default(|remedy| labelled_row("", remedy));
         let separator = if texts.len() > 1 { "\n" } else { "" };
         output::print_stdout(&format!(
             "{separator}{}{remedy}",

@@ -65,7 +65,7 @@ pub(super) struct DiffArgs {
 
 /// The snapshot does not contain the key.
 #[derive(Debug, thiserror::Error)]
-#[error("{snapshot} has no key {key}{}", .revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default())]
+#[error("{snapshot} has no key {key}{}", .revision.map_or_default(|revision| format!(" at revision {revision}")))]
 pub(super) struct KeyNotFound {
     pub snapshot: String,
     pub key: String,

@@ -106,7 +106,7 @@ pub(super) async fn warn(
             gap.first.unwrap_or(gap.last),
             gap.last,
             zoned_time(gap.from_ms),
-            other_archives::referral(&servers).map(|referral| format!(". {referral}")).unwrap_or_default()
+            other_archives::referral(&servers).map_or_default(|referral| format!(". {referral}"))
         ));
 
         let timeline = gap.timeline.clone();

@@ -287,7 +287,7 @@ impl SnapshotContext {
         let etcd = etcd.filter(|path| !is_embedded(path) || quorate_etcd::embedded::versions().is_empty());
 
         let is_archiving = running.as_ref().is_some_and(|status| status.archive.is_some());
-        let dir_flag = dir.as_ref().map(|dir| format!(" --dir={}", shell::quote_path(dir))).unwrap_or_default();
+        let dir_flag = dir.as_ref().map_or_default(|dir| format!(" --dir={}", shell::quote_path(dir)));
         let has_quorum = running.as_ref().is_some_and(|status| status.member.is_some());
 
         let (usual, node, configured) = if let Some(status) = running {
@@ -344,7 +344,7 @@ impl SnapshotContext {
     pub(in crate::cli) fn abandon_command(&self, given: &RawOptions) -> String {
         let is_file_given = given.options.contains_key(options::TOKEN_FILE.name);
         let file = if is_file_given { self.config.token_file.as_ref() } else { None };
-        let token = file.map(|file| format!(" --token-file={}", shell::quote_path(file))).unwrap_or_default();
+        let token = file.map_or_default(|file| format!(" --token-file={}", shell::quote_path(file)));
         format!(
             "{} TIMELINE --keep OTHER{}{token}",
             self.config.invocation.command("backups abandon"),

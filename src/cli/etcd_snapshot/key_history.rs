@@ -86,7 +86,7 @@ fn to_table(key: &[u8], events: &[KeyEvent], times: &BTreeMap<i64, u64>, is_hidd
     let mut previous: Option<Vec<String>> = None;
     for event in events {
         let revision = revision_of(event);
-        let time = time_column(&times.get(&revision).map(|ms| zoned_time(*ms)).unwrap_or_default());
+        let time = time_column(&times.get(&revision).map_or_default(|ms| zoned_time(*ms)));
         let KeyEvent::Put(saved) = event else {
             let _ = writeln!(text, "{revision:>12}  {:>8}  {:>10}  {time}deleted", "", "");
             previous = None;

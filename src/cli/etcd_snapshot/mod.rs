@@ -162,7 +162,7 @@ pub(super) fn run(given: &RawOptions, args: &EtcdSnapshotArgs) -> Result<AppExit
     }
 
     let dir = context::absolute_dir(args.stores.dir.as_deref())?;
-    let mut repeated = dir.as_ref().map(|dir| format!(" --dir={}", shell::quote_path(dir))).unwrap_or_default();
+    let mut repeated = dir.as_ref().map_or_default(|dir| format!(" --dir={}", shell::quote_path(dir)));
     if matches!(args.verb, SnapshotVerb::Save(_)) {
         repeated += &context::s3_flags(&given);
     }

@@ -150,7 +150,7 @@ pub(super) fn run(
     let membership = parse_membership(args)?;
     let builder = DataDirBuilder::open(context, &named, out, args.skip_hash_check)?;
     let target = builder.target_version(args.target_version)?;
-    let member = membership.named(&args.name).map(|member| member.id).unwrap_or_default();
+    let member = membership.named(&args.name).map_or_default(|member| member.id);
     let cluster = membership.cluster_id;
 
     let blueprint = DataDirSpec {

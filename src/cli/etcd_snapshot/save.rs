@@ -244,7 +244,7 @@ fn print_saved(
         output::print_stderr(&format!("warning: {warning}\n"));
     }
 
-    let encrypted = manifest.encryption.as_ref().map(|keys| format!(", encrypted for {keys}")).unwrap_or_default();
+    let encrypted = manifest.encryption.as_ref().map_or_default(|keys| format!(", encrypted for {keys}"));
 
     let here = SnapshotCopy::from_manifest(manifest.clone(), format!("file://{}", path.display()));
     let there = upload

@@ -73,7 +73,7 @@ fn probe_row(server: &PeerProbeResult) -> Vec<String> {
         Some(PeerProbe::Etcd) => ("taken", "a member of this cluster is using the port".to_owned()),
         Some(PeerProbe::Other(why)) => ("taken", format!("another program is using the port: {why}")),
         Some(PeerProbe::Unreachable(why)) => ("unreachable", why.clone()),
-        None => ("unknown", server.failure.as_ref().map(|report| report.message.clone()).unwrap_or_default()),
+        None => ("unknown", server.failure.as_ref().map_or_default(|report| report.message.clone())),
     };
     vec![escape_control(&server.node), result.to_owned(), escape_control(&detail)]
 }

@@ -144,7 +144,7 @@ pub(super) fn load(given: &RawOptions, folder: Option<&BucketFolder>) -> Result<
     };
     // Suggested commands repeat only what was typed, and not the options that stand for the URL.
     for config in loaded.config.iter_mut().chain(&mut loaded.tentative) {
-        config.invocation = typed.tentative.as_ref().map(|typed| typed.invocation.clone()).unwrap_or_default();
+        config.invocation = typed.tentative.as_ref().map_or_default(|typed| typed.invocation.clone());
     }
     Ok((given, config_from_loaded(loaded, CommandAccess::Write)?))
 }
@@ -259,7 +259,7 @@ impl NewConfiguration {
         let mut for_restore = given.clone();
         let mut files = Vec::new();
 
-        let recipients = context.found.settings.as_ref().map(|saved| saved.recipients.join("\n")).unwrap_or_default();
+        let recipients = context.found.settings.as_ref().map_or_default(|saved| saved.recipients.join("\n"));
         let spec = &options::ETCD_SNAPSHOT_RECIPIENTS_FILE;
         if !recipients.is_empty() && !lasting.is_set(spec) && !values.contains_key(spec.name) {
             let draft = scratch.path().join(RECIPIENTS_FILE);

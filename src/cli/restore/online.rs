@@ -165,7 +165,7 @@ pub(super) fn undone_operation(context: &RestoreContext<'_>) -> String {
 pub(super) fn settle(context: &RestoreContext<'_>, method: RestoreMethod) -> Result<(), AppError> {
     let target = ControlTarget::Local(context.config.data());
     let outcome = get_json(&target, endpoints::RESTORE_OUTCOME, driver::REQUEST_TIMEOUT)?;
-    let started = outcome.started.map(|time| format!(" from {}", output::timestamp(&time))).unwrap_or_default();
+    let started = outcome.started.map_or_default(|time| format!(" from {}", output::timestamp(&time)));
 
     let mut plan = RestoreSummary::new(context, method, None, None);
     (plan.restores, plan.loses) = if method == RestoreMethod::Resume {

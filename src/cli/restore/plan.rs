@@ -104,8 +104,8 @@ fn describe_in_full(origin: &BackupOrigin) -> String {
     if let Some(moment) = &origin.moment {
         return plan_text::with_facts(moment, taken.map(plan_text::age).as_slice());
     }
-    let taken = taken.map(|seconds| format!(", taken at {}", time_and_age(seconds))).unwrap_or_default();
-    let revision = origin.revision.map(|revision| format!(", with revision {revision}")).unwrap_or_default();
+    let taken = taken.map_or_default(|seconds| format!(", taken at {}", time_and_age(seconds)));
+    let revision = origin.revision.map_or_default(|revision| format!(", with revision {revision}"));
     format!("the snapshot {}{taken}{revision}", origin.location.as_ref().unwrap_or(&origin.name))
 }
 

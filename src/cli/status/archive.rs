@@ -31,7 +31,7 @@ fn describe(archive: &ArchiveStatus, store: &ArchiveStoreStatus) -> String {
     };
 
     let from = zoned_second(oldest.from_ms);
-    let earlier = earlier.map(|from| format!("; the oldest moment of earlier timelines is {from}")).unwrap_or_default();
+    let earlier = earlier.map_or_default(|from| format!("; the oldest moment of earlier timelines is {from}"));
     let to = match store.seconds_behind() {
         0 if store.is_base_missing => "the last gap".to_owned(),
         0 => "now".to_owned(),

@@ -173,10 +173,10 @@ pub(super) fn snapshot_warnings(snapshots: &SnapshotsStatus, health: &HealthSumm
         lines.push(format!("{} FAILED in a row; last error: {failure}", plural(snapshots.failures, "snapshot")));
     }
 
-    let pending = snapshots.s3.as_ref().map(|s3| s3.pending.as_slice()).unwrap_or_default();
+    let pending = snapshots.s3.as_ref().map_or_default(|s3| s3.pending.as_slice());
     if let Some(first) = pending.iter().max_by_key(|pending| pending.failures) {
         let why = first.last_failure.as_deref().map(in_one_line).filter(|why| !is_reported(why, health));
-        let why = why.map(|why| format!("; last error: {}", escape_control(&why))).unwrap_or_default();
+        let why = why.map_or_default(|why| format!("; last error: {}", escape_control(&why)));
         lines.push(format!("{} NOT YET UPLOADED{why}", plural(pending.len(), "snapshot")));
     }
 
@@ -194,7 +194,7 @@ fn is_reported(why: &str, health: &HealthSummary) -> bool {
 }
 
 fn drill_result(last: &DrillOutcome) -> String {
-    let copy = last.copy.map(|copy| format!(" ({})", copy.describe())).unwrap_or_default();
+    let copy = last.copy.map_or_default(|copy| format!(" ({})", copy.describe()));
     let tested = format!("{}: {}{copy}", past(&last.at), escape_control(&last.snapshot));
     if last.passed {
         return format!("passed {tested}");

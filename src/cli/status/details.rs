@@ -90,9 +90,9 @@ fn add_backups(rows: &mut StatusRows, status: &ServerStatus, health: &HealthSumm
 /// Adds the local etcd's process, URLs and IDs.
 fn add_etcd(rows: &mut StatusRows, status: &ServerStatus) {
     let etcd = &status.etcd;
-    let pid = etcd.pid.map(|pid| format!(", pid {pid}")).unwrap_or_default();
+    let pid = etcd.pid.map_or_default(|pid| format!(", pid {pid}"));
     let started = if etcd.pid.is_some() { etcd.started.as_ref() } else { None };
-    let since = started.map(|at| format!(", since {}", past(at))).unwrap_or_default();
+    let since = started.map_or_default(|at| format!(", since {}", past(at)));
     let state = if lacks_leader(status) { "running, without a leader".to_owned() } else { etcd.state.to_string() };
     rows.row("etcd", format!("{} {state}{pid}{since}", etcd.version));
     rows.row("peers", &status.peer_url);
@@ -114,13 +114,13 @@ fn add_etcd(rows: &mut StatusRows, status: &ServerStatus) {
 fn add_host(rows: &mut StatusRows, status: &ServerStatus) {
     if let Some(free) = status.disk.free {
         let p99 = status.disk.fsync_p99_ms;
-        let fsync = p99.map(|p99| format!(", fsync p99 {p99:.1} ms at startup")).unwrap_or_default();
+        let fsync = p99.map_or_default(|p99| format!(", fsync p99 {p99:.1} ms at startup"));
         rows.row("disk", format!("{} free{fsync}", format_bytes(free)));
     }
     old_data::add(rows, status);
     let etcd = &status.etcd;
     if etcd.restarts > 0 || etcd.last_exit.is_some() {
-        let last = etcd.last_exit.as_deref().map(|exit| format!("; last exit: {exit}")).unwrap_or_default();
+        let last = etcd.last_exit.as_deref().map_or_default(|exit| format!("; last exit: {exit}"));
         rows.row("restarts", format!("{}{last}", etcd.restarts));
     }
     if let Some(first) = status.certificates.iter().min_by_key(|certificate| certificate.days_left) {

@@ -67,7 +67,7 @@ fn add_client_listener(rows: &mut StatusRows, listener: &ClientListenerStatus) {
         ClientAccess::Password => "password",
         ClientAccess::Open => "open",
     };
-    let refusal = listener.reason.as_ref().map(|why| format!(", NOT SERVED: {why}")).unwrap_or_default();
+    let refusal = listener.reason.as_ref().map_or_default(|why| format!(", NOT SERVED: {why}"));
     rows.row("", escape_control(&format!("{} ({access}){refusal}", listener.url)));
 
     if let Some(warning) = &listener.warning {

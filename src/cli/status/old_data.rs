@@ -27,7 +27,7 @@ pub(super) fn add(rows: &mut StatusRows, status: &ServerStatus) {
     let now = clock::unix_seconds(clock::now());
     for old in &status.old_data {
         let name = shown(old.path.strip_prefix(parent).unwrap_or(&old.path));
-        let revision = old.revision.map(|revision| format!(", revision {revision}")).unwrap_or_default();
+        let revision = old.revision.map_or_default(|revision| format!(", revision {revision}"));
         let size = format_bytes(old.bytes);
         let age = format_ago(old.second, now);
         let why = old.reason.map_or("replaced", RetiredReason::words);

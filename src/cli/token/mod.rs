@@ -169,7 +169,7 @@ fn rotation_summary(done: &RotateTokenResponse) -> String {
         ));
     }
     for server in missed {
-        let why = server.failure.as_ref().map(|why| escape_control(&why.message)).unwrap_or_default();
+        let why = server.failure.as_ref().map_or_default(|why| escape_control(&why.message));
         paragraphs.push(format!("  {}: {why}", display_name(server)));
     }
 

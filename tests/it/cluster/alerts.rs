@@ -51,7 +51,7 @@ mod cases {
 
 fn etcd_metrics(node: &Node) -> String {
     let address = (node.host.loopback, node.ports.etcd_metrics()).into();
-    crate::kit::try_http_get(address, "/metrics").map(|(_, page)| page).unwrap_or_default()
+    crate::kit::try_http_get(address, "/metrics").map_or_default(|(_, page)| page)
 }
 
 #[test]

@@ -151,7 +151,7 @@ fn exchange(
 ) -> Option<(u16, String)> {
     let body = body.to_string();
     let length = body.len();
-    let login = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
+    let login = token.map_or_default(|token| format!("Authorization: {token}\r\n"));
     let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\n{login}Content-Length: {length}\r\n\r\n{body}");
     connection.get_mut().write_all(head.as_bytes()).ok()?;
     read_response(connection)

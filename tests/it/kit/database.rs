@@ -495,7 +495,7 @@ impl Database {
         match self.kind {
             Kind::Postgres | Kind::Postgres18 => {
                 // The name of the socket contains the port.
-                let port = self.setup.port.map(|port| format!(":{port}")).unwrap_or_default();
+                let port = self.setup.port.map_or_default(|port| format!(":{port}"));
                 format!("postgres://root@{}{port}/{name}", dir.replace('/', "%2F"))
             }
             Kind::Mariadb | Kind::Mysql => format!("mysql://root@unix({dir}/socket)/{name}"),

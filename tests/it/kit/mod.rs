@@ -330,6 +330,6 @@ pub fn http_get_over(mut stream: impl std::io::Read + std::io::Write, path: &str
         return (0, String::new());
     }
     let status = text.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
-    let body = text.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).unwrap_or_default();
+    let body = text.split_once("\r\n\r\n").map_or_default(|(_, body)| body.to_owned());
     (status, body)
 }

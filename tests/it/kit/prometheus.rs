@@ -73,7 +73,7 @@ impl Prometheus {
     /// Returns each firing alert as `name severity`, together with the server that it is about.
     pub fn firing(&self) -> Vec<(String, String)> {
         let address = ([127, 0, 0, 1], self.ports.client()).into();
-        let answer = super::try_http_get(address, "/api/v1/alerts").map(|(_, body)| body).unwrap_or_default();
+        let answer = super::try_http_get(address, "/api/v1/alerts").map_or_default(|(_, body)| body);
         let answer = answer.get(answer.find('{').unwrap_or(0)..=answer.rfind('}').unwrap_or(0)).unwrap_or_default();
         let answer: Value = serde_json::from_str(answer).unwrap_or_default();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

@@ -163,7 +163,10 @@ fn listed_times_select_the_newest_state() {
     start_archiving(&mut node);
     let started = Instant::now();
     // A period never ends before its base, whose time is rounded up to the second.
-    let write = || Some(put(&node, "key", "newest")).filter(|_| started.elapsed() > Duration::from_secs(2));
+    let write = || {
+        let revision = put(&node, "key", "newest");
+        (started.elapsed() > Duration::from_secs(2)).then_some(revision)
+    };
     let revision = eventually("a write after the base", write);
     node.quorate(&["backup"]).succeeds();
     let backups = node.quorate(&["backups"]).succeeds().to_owned();

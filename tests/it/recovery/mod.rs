@@ -60,5 +60,5 @@ fn cluster_record(node: &Node) -> Value {
 /// Returns the value of a key, or an empty string if it does not exist.
 pub fn value(node: &Node, key: &str) -> String {
     let found = eventually("a read", || node.access().ask(async |client| client.get(key, None).await.ok()));
-    found.kvs().first().map(|pair| pair.value_str().unwrap().to_owned()).unwrap_or_default()
+    found.kvs().first().map_or_default(|pair| pair.value_str().unwrap().to_owned())
 }

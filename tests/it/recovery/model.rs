@@ -57,7 +57,7 @@ impl Model {
     }
 
     fn now(&self) -> Keys {
-        self.history.last().map(|state| state.keys.clone()).unwrap_or_default()
+        self.history.last().map_or_default(|state| state.keys.clone())
     }
 
     /// Adds etcd's current state to the history.

@@ -69,7 +69,7 @@ pub async fn list(target: &ControlTarget) -> Result<Vec<ServerRecord>, AppError>
             let info = present?;
             // Identify the target's own member, so that it is left out of the list.
             let own = info.members.iter().find(|member| member.control_url.as_ref() == Some(&info.control_url));
-            let member_id = own.map(|member| member.id.clone()).unwrap_or_default();
+            let member_id = own.map_or_default(|member| member.id.clone());
             Ok(merge_with_live_members(ClusterRecord { member_id, ..ClusterRecord::default() }, Some(info)))
         }
     }

@@ -61,7 +61,7 @@ pub(crate) fn note_with_advice(status: &str, advice: Option<Advice>) {
         Some(before) if before.status == status => before.since.clone(),
         _ => clock::rfc3339(clock::now()),
     };
-    let (next, actions) = advice.map(|advice| (Some(advice.text), advice.actions)).unwrap_or_default();
+    let (next, actions) = advice.map_or_default(|advice| (Some(advice.text), advice.actions));
     *present = Some(StartupStatus { pid: std::process::id(), status: status.to_owned(), next, actions, since });
 }
 

@@ -52,7 +52,7 @@ impl ConnectionParameter {
     /// Returns an error about this parameter. `why` continues a sentence that begins with its name.
     pub(super) fn error(&self, why: &'static str) -> EndpointError {
         let name = if self.spelling.is_empty() { &self.name } else { &self.spelling };
-        let source = self.source.as_ref().map(|source| format!(" (from {source})")).unwrap_or_default();
+        let source = self.source.as_ref().map_or_default(|source| format!(" (from {source})"));
         EndpointError { subject: Some(format!("the parameter `{name}`{source}")), why }
     }
 }

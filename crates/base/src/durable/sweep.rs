@@ -16,14 +16,14 @@ use crate::durable::temporary;
 /// Removes the temporary files that interrupted writes have left in `dir`, and returns their names.
 #[must_use]
 pub fn sweep(dir: &Path) -> Vec<OsString> {
-    DirHandle::open(dir).map(|dir| dir.sweep(None)).unwrap_or_default()
+    DirHandle::open(dir).map_or_default(|dir| dir.sweep(None))
 }
 
 /// Removes the leftover temporary files in `dir` whose label starts with `label`, and returns their names. Use it for
 /// directories that other programs also use.
 #[must_use]
 pub fn sweep_named(dir: &Path, label: &str) -> Vec<OsString> {
-    DirHandle::open(dir).map(|dir| dir.sweep(Some(label))).unwrap_or_default()
+    DirHandle::open(dir).map_or_default(|dir| dir.sweep(Some(label)))
 }
 
 impl DirHandle {

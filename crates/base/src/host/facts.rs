@@ -26,7 +26,7 @@ impl HostFacts {
     #[must_use]
     pub fn observe() -> Self {
         let addresses = interface_addresses();
-        let hostname = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        let hostname = nix::unistd::gethostname().map_or_default(|name| name.to_string_lossy().into_owned());
         // The path may be a symbolic link to this server's own snapshot directory, on a share that hangs.
         let resolve = || std::fs::canonicalize(RKE1_SNAPSHOT_DIR).ok().filter(|dir| dir.is_dir());
         let rke1_snapshots = crate::job::within(RKE1_DIR_TIMEOUT, resolve).unwrap_or(Some(RKE1_SNAPSHOT_DIR.into()));
@@ -41,19 +41,17 @@ impl HostFacts {
 }
 
 fn interface_addresses() -> Vec<IpAddr> {
-    nix::ifaddrs::getifaddrs()
-        .map(|interfaces| {
-            interfaces
-                .filter_map(|interface| {
-                    let address = interface.address?;
-                    address
-                        .as_sockaddr_in()
-                        .map(|v4| IpAddr::V4(v4.ip()))
-                        .or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
-                })
-                .collect()
-        })
-        .unwrap_or_default()
+    nix::ifaddrs::getifaddrs().map_or_default(|interfaces| {
+        interfaces
+            .filter_map(|interface| {
+                let address = interface.address?;
+                address
+                    .as_sockaddr_in()
+                    .map(|v4| IpAddr::V4(v4.ip()))
+                    .or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
+            })
+            .collect()
+    })
 }
 
 /// Checks whether a server could listen on `address` now.

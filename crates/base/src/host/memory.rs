@@ -32,7 +32,7 @@ const CGROUP_V1: MemoryController = MemoryController {
 /// counts as available, and swap space does not.
 #[must_use]
 pub fn available_memory() -> Option<u64> {
-    let groups = Process::myself().and_then(|process| process.cgroups()).map(|groups| groups.0).unwrap_or_default();
+    let groups = Process::myself().and_then(|process| process.cgroups()).map_or_default(|groups| groups.0);
     let of_groups = groups.iter().filter_map(|group| {
         let controller = match group.controllers.as_slice() {
             [] => CGROUP_V2,

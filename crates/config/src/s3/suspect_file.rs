@@ -57,7 +57,7 @@ pub fn new_record(data: &DataDir, bucket: &str, folder: &str, as_of_ms: u64) -> 
         earlier: Vec::new(),
     };
 
-    let mut earlier = previous.map(|previous| previous.forbidden_urls()).unwrap_or_default();
+    let mut earlier = previous.map_or_default(|previous| previous.forbidden_urls());
     earlier.retain(|url| *url != record.url());
     SuspectFolder { earlier, ..record }
 }

@@ -141,7 +141,7 @@ impl UnitSettings {
         };
         let value = |name: &str| variable(name).map(|named| named.path);
 
-        let mut words = self.command.as_ref().map(|(words, _)| expand_command(words, value)).unwrap_or_default();
+        let mut words = self.command.as_ref().map_or_default(|(words, _)| expand_command(words, value));
         let named = |path: &str| Some(NamedPath { path: path.to_owned(), origin: self.command.as_ref()?.1.clone() });
         let is_quorate = |word: &String| Path::new(word).ends_with("quorate");
 

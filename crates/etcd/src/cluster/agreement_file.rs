@@ -75,7 +75,7 @@ impl AgreementRecord {
     #[must_use]
     pub fn disputed_members(&self, cluster_id: &str) -> Vec<DisputedMember> {
         let split = self.split.iter().chain(&self.abandoned_splits).find(|split| split.cluster_id == cluster_id);
-        split.map(|split| split.disputed_members(0, &self.marks)).unwrap_or_default()
+        split.map_or_default(|split| split.disputed_members(0, &self.marks))
     }
 
     /// Returns the marks that are about `member`.
@@ -102,7 +102,7 @@ fn path(data: &DataDir) -> PathBuf {
 #[must_use]
 pub fn load(data: &DataDir) -> AgreementRecord {
     match host::read_versioned::<AgreementFile>(&path(data), FORMAT_VERSION) {
-        Ok(file) => file.map(|file| file.record).unwrap_or_default(),
+        Ok(file) => file.map_or_default(|file| file.record),
         Err(_) => AgreementRecord { copy: Some(CopyRecord::default()), ..AgreementRecord::default() },
     }
 }

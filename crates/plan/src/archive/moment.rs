@@ -56,7 +56,7 @@ diagnostic! { ParseMomentError {
     Self::Form(_) => Usage("use a form such as '2026-03-02 14:03:00', 14:03, -15m, 2026-03-02T13:03:00Z or 8812043"),
     Self::NotATime(text) => Usage(
         "{}use a form such as '2026-03-02 14:03:00', 14:03, -15m or 2026-03-02T13:03:00Z",
-        text.parse().ok().and_then(unix_time_hint).map(|hint| format!("{hint}. Otherwise, ")).unwrap_or_default()
+        text.parse().ok().and_then(unix_time_hint).map_or_default(|hint| format!("{hint}. Otherwise, "))
     ),
     Self::Ambiguous { .. } => Usage("use one of these two times"),
     Self::ZoneName { local, .. } => Usage(

@@ -83,7 +83,7 @@ pub(super) fn assess(seen: &ServerFacts) -> Option<HealthProblem> {
 /// Returns the text to append to a problem if the automatic repair is postponed.
 pub(super) fn obstacle_sentence(seen: &ServerFacts) -> String {
     let obstacle = seen.reclaim_obstacle.as_ref();
-    obstacle.map(|obstacle| format!(". Space is not being reclaimed, because {}", obstacle.cause())).unwrap_or_default()
+    obstacle.map_or_default(|obstacle| format!(". Space is not being reclaimed, because {}", obstacle.cause()))
 }
 
 /// Returns the next step for a database that has reached, or is close to, its quota.

@@ -68,7 +68,7 @@ impl TimelineGraph {
         let mut at = 0;
         while let Some(timeline) = history.past.get(at) {
             let shared = self.summary(timeline).diverged_from().filter(|shared| !history.contains(&shared.timeline));
-            let mut earlier = shared.map(|shared| self.history(&shared.timeline).past).unwrap_or_default();
+            let mut earlier = shared.map_or_default(|shared| self.history(&shared.timeline).past);
             earlier.retain(|one| !history.contains(one));
             history.past.extend(earlier);
             at += 1;

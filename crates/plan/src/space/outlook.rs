@@ -126,7 +126,7 @@ impl SpaceOutlook {
     pub fn sentences(&self) -> Vec<String> {
         let largest = self.largest.as_ref().map(|LargestPrefix { prefix, keys, key_bytes, bytes }| {
             let history = Some(bytes.saturating_sub(*key_bytes)).filter(|history| *history > bytes / 10);
-            let history = history.map(|bytes| format!(" and {} of history", format_bytes(bytes))).unwrap_or_default();
+            let history = history.map_or_default(|bytes| format!(" and {} of history", format_bytes(bytes)));
             format!(
                 "The largest prefix is {prefix}, with {} ({}){history}.",
                 counted(*keys, "key"),

@@ -104,7 +104,7 @@ pub(super) async fn observe(
         let mut member = ObservedMember {
             node: None,
             mark: None,
-            alarms: found.as_ref().map(|status| status.alarms.clone()).unwrap_or_default(),
+            alarms: found.as_ref().map_or_default(|status| status.alarms.clone()),
             serving: found
                 .and_then(|status| status.report.version.parse().map_err(|_| "its version is unknown".into())),
             peer_failure,

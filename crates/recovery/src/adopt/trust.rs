@@ -171,7 +171,7 @@ async fn stored_cas(
     cluster_id: &str,
     password: &Secret,
 ) -> Result<Option<CaBundle>, AppError> {
-    let values = client.own_values_at(BOOTSTRAP_KEY_PREFIX, 0).await?.map(|found| found.values).unwrap_or_default();
+    let values = client.own_values_at(BOOTSTRAP_KEY_PREFIX, 0).await?.map_or_default(|found| found.values);
     let mut records: Vec<_> = values.iter().filter_map(|value| BootstrapRecord::unverified(value)).collect();
     records.retain(|record| record.cluster_id == cluster_id);
     if records.is_empty() {

@@ -246,7 +246,7 @@ impl RepairPlan {
             let old_lines = current.as_ref().map_or(Some(Vec::new()), |value| fields::lines_of(key, value));
             let lines = old_lines.zip(new_lines.unwrap_or(Some(Vec::new())));
             Ok(PlannedKey {
-                differences: lines.map(|(old, new)| fields::differences(&old, &new)).unwrap_or_default(),
+                differences: lines.map_or_default(|(old, new)| fields::differences(&old, &new)),
                 key: escape_key(key),
                 overwrites: self.differing.contains_key(key),
                 had_lease: self.keys.get(key).is_some_and(|saved| saved.lease != 0),

@@ -287,7 +287,7 @@ async fn recover_this_server(
     // Add what the operation means for the other servers and for the clients.
     report.notes.append(&mut operation.warnings);
     peers.silent.extend(operation.announcement.take().into_iter().flat_map(|announcement| announcement.silent));
-    let serving = report.returns_to.as_deref().map(|cluster| peers.nodes_with_quorum(cluster)).unwrap_or_default();
+    let serving = report.returns_to.as_deref().map_or_default(|cluster| peers.nodes_with_quorum(cluster));
     let mut report = adjust_for_shared_database(report, source_datastore, target_datastore);
 
     // A shared database may have writes that the local copy lacks.

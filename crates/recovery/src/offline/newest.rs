@@ -27,7 +27,7 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
     }
 
     let is_bucket_only = config.snapshot.s3.is_asked || folder.is_some();
-    let s3 = folder.as_ref().map(FolderName::s3_options).unwrap_or_default();
+    let s3 = folder.as_ref().map_or_default(FolderName::s3_options);
     let request = AssessRequest {
         access: BackupAccess { s3, is_bucket_only, ..BackupAccess::default() },
         needs_backups: true,
@@ -51,7 +51,7 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
         };
     };
 
-    let newest = &format!("{}{newest}", folder.map(|name| name.folder).unwrap_or_default());
+    let newest = &format!("{}{newest}", folder.map_or_default(|name| name.folder));
     if options.intent.stops_at(RestoreObstacle::NewerData)
         && let Some(&obstacle) = obstacles(&found).first()
     {
@@ -66,7 +66,7 @@ pub(super) async fn choose(config: &Config, options: &RecoveryOptions, name: &st
 
 /// Adds the action `accept`, which continues with `data` despite `obstacle`.
 pub(super) fn with_override(obstacle: ErrorReport, data: &str, accept: AdvisedAction) -> ErrorReport {
-    let before = Advice::from(obstacle.next.as_ref().map(|next| format!("{next}. ")).unwrap_or_default());
+    let before = Advice::from(obstacle.next.as_ref().map_or_default(|next| format!("{next}. ")));
     let text = format!("{before}To continue with {data} anyway: {accept}");
     let actions = obstacle.actions.iter().cloned().chain([accept.when(ActionCondition::LossAccepted)]);
     let advice = Advice::new(text, actions);

@@ -134,7 +134,7 @@ pub(crate) async fn begin_replacing(
     // Damaged data has no position.
     let before = local_copy::read_history(&data.etcd_member()).ok();
     let intent = ReplacementIntent {
-        position: before.as_ref().map(|before| before.position).unwrap_or_default(),
+        position: before.as_ref().map_or_default(|before| before.position),
         cluster: before.map(|before| before.cluster),
         keeps_data: matches!(replacement, ReplacementKind::Reset | ReplacementKind::Migration),
         is_diverged: replacement == ReplacementKind::DivergedCopy,
@@ -401,7 +401,7 @@ impl ImagePublisher<'_> {
 
         let same_data_as =
             if self.intent.keeps_data { previous.as_ref().map(|previous| previous.position) } else { None };
-        let mut lineage = previous.as_ref().map(|previous| previous.lineage.clone()).unwrap_or_default();
+        let mut lineage = previous.as_ref().map_or_default(|previous| previous.lineage.clone());
         for cluster in former_cluster.into_iter().chain(previous.map(|previous| previous.cluster)) {
             lineage.add_former_cluster(cluster);
         }

@@ -191,7 +191,7 @@ fn check_stopped_server(config: &Config, data: &DataDir, starting: Option<&Start
 #[must_use]
 pub fn health_rows(status: &ServerStatus) -> Vec<CheckRow> {
     let health = HealthSummary::of(status);
-    let writes = health.writes.map(|clause| format!("; {clause}")).unwrap_or_default();
+    let writes = health.writes.map_or_default(|clause| format!("; {clause}"));
     let what =
         format!("{}, pid {}, etcd {}{writes}", health.condition.word(), status.launcher.pid, status.etcd.version);
     let result = if health.condition == HealthCondition::Healthy { CheckResult::Ok } else { CheckResult::Bad };

@@ -23,7 +23,7 @@ use crate::launcher::start::PreparedStart;
 /// server.
 pub(crate) fn log_versions(config: &Config, config_file: &str, etcd: EtcdVersion) {
     let commit = quorate_base::build_info::commit().and_then(|commit| commit.get(..12));
-    let build = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
+    let build = commit.map_or_default(|commit| format!(" ({commit})"));
     tracing::info!(
         event = "server-starting",
         data = %config.data_dir.display(),

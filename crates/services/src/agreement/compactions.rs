@@ -140,7 +140,7 @@ impl CompactionJudge {
 /// Returns the voters whose compactions cannot be compared. It leaves out those whose servers do not respond.
 #[must_use]
 pub fn uncompared_members(context: &ServerContext, view: &ViewService) -> Vec<UncomparedMember> {
-    let voters = context.facts().map(|facts| voters_of(&facts)).unwrap_or_default();
+    let voters = context.facts().map_or_default(|facts| voters_of(&facts));
     if voters.len() < 2 || !context.binary.datastore.is_etcd() {
         return Vec::new();
     }

@@ -85,7 +85,7 @@ pub async fn examine(context: &ServerContext, view: &ViewService) -> Result<Fail
     tracing::error!(event = "data-damaged", "{why}; replacing the local data with a copy from the other servers");
 
     // The alarm blocks the write that would end maintenance mode, so the repair cannot wait for that.
-    let statuses = view.latest().map(|view| view.statuses.clone()).unwrap_or_default();
+    let statuses = view.latest().map_or_default(|view| view.statuses.clone());
     let mut problems = statuses.values().flat_map(|status| &status.problems);
     let has_alarm = problems.any(|problem| problem.code == ErrorCode::AlarmCorrupt);
     let cause = if has_alarm { DistrustCause::CorruptAlarm } else { DistrustCause::Comparison };

@@ -30,7 +30,7 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Adds the marks that are new to this server, and names each member that it had not known to be wrong.
 async fn add(context: &ServerContext, marks: Vec<DoubtMark>) {
-    let members = context.facts().map(|facts| facts.member_list).unwrap_or_default();
+    let members = context.facts().map_or_default(|facts| facts.member_list);
     let own = context.agreement.state.borrow().own.clone();
 
     let add_new = |known: &mut Vec<DoubtMark>| {
@@ -105,7 +105,7 @@ fn last_agreed(context: &ServerContext, voters: &[ListedMember], member_id: &str
     let disputed_ms = first_dispute_ms(context, voters, member_id).unwrap_or(u64::MAX);
 
     let mut reports = vouching_reports(context, voters);
-    let mut own = reports.remove(member_id).map(|report| report.compactions).unwrap_or_default();
+    let mut own = reports.remove(member_id).map_or_default(|report| report.compactions);
     own.retain(|one| one.point.time_ms < disputed_ms);
 
     let others: Vec<&[CompactionHash]> = reports.values().map(|report| report.compactions.as_slice()).collect();

@@ -107,10 +107,10 @@ impl ServerDirectory {
             client_urls: Mutex::default(),
             unmanaged: Mutex::default(),
             is_adopted: false,
-            lineage: record.map(|record| record.lineage.clone()).unwrap_or_default(),
-            lives: Mutex::new(record.map(|record| record.lives.clone()).unwrap_or_default()),
+            lineage: record.map_or_default(|record| record.lineage.clone()),
+            lives: Mutex::new(record.map_or_default(|record| record.lives.clone())),
         };
-        for server in record.map(|record| record.servers.as_slice()).unwrap_or_default() {
+        for server in record.map_or_default(|record| record.servers.as_slice()) {
             if let Some(url) = server.control_url.as_ref().and_then(|text| text.parse().ok()) {
                 directory.set_control_url(&server.member_id, url);
             }

@@ -247,8 +247,8 @@ async fn remove_previous_voter(
     if voters == 0 || reachable < quorum(voters) {
         let member = listed.iter().find(|member| member.id == id);
         return Err(ClusterError::CannotReplace {
-            member: member.map(|member| member.name.clone()).unwrap_or_default(),
-            peer_url: member.map(|member| member.peer_urls.join(",")).unwrap_or_default(),
+            member: member.map_or_default(|member| member.name.clone()),
+            peer_url: member.map_or_default(|member| member.peer_urls.join(",")),
             why: format!("{reachable} of {voters} responded"),
         }
         .into());
@@ -343,7 +343,7 @@ async fn check_unreached(
             node: request.node.clone(),
             member: listed.name.clone(),
             peer_url: listed.peer_urls.join(","),
-            why: reason(&listed).map(|reason| reason.why.clone()).unwrap_or_default(),
+            why: reason(&listed).map_or_default(|reason| reason.why.clone()),
             is_address_rejected: reason(&listed).is_some_and(|reason| reason.is_address_rejected),
         }
         .into()),

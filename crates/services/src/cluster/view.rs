@@ -73,7 +73,7 @@ impl ViewService {
                 .collect(),
         });
 
-        let servers = record.map(|record| record.servers.as_slice()).unwrap_or_default();
+        let servers = record.map_or_default(|record| record.servers.as_slice());
         let applied = servers.iter().filter_map(|server| Some((server.member_id.clone(), server.applied?)));
 
         Self {

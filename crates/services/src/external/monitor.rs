@@ -80,7 +80,7 @@ pub async fn run(state: Arc<ServerState>, service: Arc<ExternalService>, health:
         }
 
         let pause = MIN_POLL_INTERVAL.max(Duration::from_secs(view.requests.into()) + Duration::from_secs(1));
-        let why = || view.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
+        let why = || view.failure.as_ref().map_or_default(|failure| failure.message.clone());
         let seen = view.serving.clone().map_or_else(|| EtcdHealth::Unhealthy(why()), EtcdHealth::Healthy);
         *service.view.lock() = Arc::new(view);
         health.send_replace(seen);

@@ -139,7 +139,7 @@ impl<'a> Recorder<'a> {
 
     /// Records a sync that has not returned since an earlier look.
     fn follow_syncs(&mut self, pid: Option<i32>) {
-        let calls = pid.map(process_probe::syncs_in_progress).unwrap_or_default();
+        let calls = pid.map_or_default(process_probe::syncs_in_progress);
         let since = |call| self.syncs.get(&call).copied().map_or((call.clone(), clock::monotonic()), |at| (call, at));
         self.syncs = calls.into_iter().map(since).collect();
         if let Some(oldest) = self.syncs.values().min() {
@@ -151,7 +151,7 @@ impl<'a> Recorder<'a> {
 /// Returns for how long a condition has held, and keeps its start in `since`.
 fn elapsed_while(holds: bool, since: &mut Option<Instant>) -> Duration {
     *since = holds.then(|| since.unwrap_or_else(clock::monotonic));
-    since.map(|since| since.elapsed()).unwrap_or_default()
+    since.map_or_default(|since| since.elapsed())
 }
 
 /// Returns the exit code or the signal of the last exit. etcd's last words are left out, because they can quote keys.

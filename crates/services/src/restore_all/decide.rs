@@ -257,7 +257,7 @@ impl DecisionLoop<'_> {
     ) -> Result<Option<RestoreDecision>, AppError> {
         let silence = unreachable_timeout();
         let is_silent = |node: &String| heard.get(node).is_some_and(|heard| heard.elapsed() >= silence);
-        let exclude = ordered.as_ref().map(|ordered| ordered.exclude.clone()).unwrap_or_default();
+        let exclude = ordered.as_ref().map_or_default(|ordered| ordered.exclude.clone());
 
         let why = if ordered.is_some_and(|ordered| ordered.decision == RestoreDecision::RollBack) {
             "an operator undid the restore before it was decided".into()

@@ -366,7 +366,7 @@ impl RestoreService {
     fn vote_response(&self, operation: &str, voter: AcceptorState) -> VoteResponse {
         // Ignore the state of etcd if it refers to an earlier operation.
         let restored = Some(self.restored.borrow().clone()).filter(|(of, _)| of == operation);
-        let etcd = restored.map(|(_, restored)| restored).unwrap_or_default();
+        let etcd = restored.map_or_default(|(_, restored)| restored);
         VoteResponse { node: self.context.config.node_name.clone(), voter, etcd }
     }
 

@@ -203,7 +203,7 @@ pub(super) async fn resolve(
         let history = ReplayHistory::for_restore(&context.config, ReplayHistory::Dropped);
         let options = FetchOptions { history, usage, job: job.clone(), ..FetchOptions::default() };
         let backup = Box::pin(make_available(&context.data, found, &options)).await?;
-        let verified = backup.open.as_ref().map(|open| OnceLock::from(open.verified.clone())).unwrap_or_default();
+        let verified = backup.open.as_ref().map_or_default(|open| OnceLock::from(open.verified.clone()));
         (backup, verified)
     };
 

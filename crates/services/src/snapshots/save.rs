@@ -120,7 +120,7 @@ pub async fn save_snapshot(
     progress: Option<ProgressReporter>,
 ) -> Result<SavedSnapshotFile, AppError> {
     let turn = service.lock.acquire("a snapshot is already being taken", command.wait).await?;
-    let job = progress.map(|progress| JobControl::default().reporting_to(progress)).unwrap_or_default();
+    let job = progress.map_or_default(|progress| JobControl::default().reporting_to(progress));
     let unwanted = CancelOnDrop(job.clone());
     let service = service.clone();
     // Use a separate task, so that the save can clean up even if the client disconnects.
@@ -320,8 +320,7 @@ async fn build_request_and_save(
         lineage: quorate_etcd::cluster::record_file::load(&service.context.data)
             .ok()
             .flatten()
-            .map(|record| record.lineage)
-            .unwrap_or_default(),
+            .map_or_default(|record| record.lineage),
         seal: if external.is_some() { None } else { token::seal_for_snapshot(&service.context).await },
         external: None,
         timeline: super::timelines::for_snapshot(service),

@@ -101,7 +101,7 @@ pub fn record_upload(service: &SnapshotService) -> Option<RecordUpload> {
     let serving = service.context.facts().ok().map(|facts| facts.cluster_id);
     let last = service.record_upload.lock().clone();
     let last = last.filter(|(timeline, _)| Some(&timeline.cluster_id) == serving.as_ref());
-    service.settings().s3.is_on.then(|| last.map(|(_, upload)| upload).unwrap_or_default())
+    service.settings().s3.is_on.then(|| last.map_or_default(|(_, upload)| upload))
 }
 
 /// What the loop remembers between its rounds.

@@ -136,7 +136,7 @@ impl ArchiveReader {
             Err(RevisionError::Ambiguous(timelines)) => Err(ArchiveError::Ambiguous { revision, timelines }.into()),
             Err(RevisionError::Unavailable(nearest)) => {
                 let hint = quorate_plan::archive::moment::unix_time_hint(revision);
-                let hint = hint.map(|hint| format!(". The number was read as a revision. {hint}")).unwrap_or_default();
+                let hint = hint.map_or_default(|hint| format!(". The number was read as a revision. {hint}"));
                 Err(self.gap(query.shown, &format!("{}{hint}", outside_reason(&nearest)), *nearest))
             }
         }

@@ -282,7 +282,7 @@ impl Catalog {
             local_records,
             bucket_records,
             settings_records: Vec::new(),
-            local: LocalArchive(directories.first().map(|(dir, _)| dir.clone()).unwrap_or_default()),
+            local: LocalArchive(directories.first().map_or_default(|(dir, _)| dir.clone())),
             keys,
             snapshots: listing.snapshots,
             directories,

@@ -51,7 +51,7 @@ impl Catalog {
 
     /// Returns the unconfirmed moves that have led to the viewer's cluster. The moves of its copies are left out.
     fn viewers_moves(&self) -> Vec<ClusterMove<'_>> {
-        let all = self.viewer.timeline.as_ref().map(|own| self.unconfirmed_moves(own)).unwrap_or_default();
+        let all = self.viewer.timeline.as_ref().map_or_default(|own| self.unconfirmed_moves(own));
         without_copies(&all, |one| self.is_viewers_copy(one))
     }
 

@@ -69,7 +69,7 @@ impl Catalog {
 
     /// Names the servers of `timeline`, to follow a noun.
     fn describe_servers(&self, timeline: &Timeline) -> String {
-        self.server_names(timeline).map(|names| format!(" of {names}")).unwrap_or_default()
+        self.server_names(timeline).map_or_default(|names| format!(" of {names}"))
     }
 
     /// Lists the servers that have left records of `timeline`. The cluster may have more servers.

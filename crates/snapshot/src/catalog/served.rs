@@ -35,7 +35,7 @@ fn path(data: &DataDir) -> PathBuf {
 #[must_use]
 pub fn load(data: &DataDir) -> ServedTimelines {
     let file: Option<ServedFile> = host::read_versioned(&path(data), FORMAT_VERSION).ok().flatten();
-    file.map(|file| file.served).unwrap_or_default()
+    file.map_or_default(|file| file.served)
 }
 
 /// Applies `change`, writes the file durably if that has changed anything, and returns the result. This blocks.

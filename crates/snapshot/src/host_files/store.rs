@@ -45,7 +45,7 @@ fn list_dir(dir: &Path) -> Result<Vec<ListedVersion>, AppError> {
         for file in entries(&host.path())? {
             let path = Path::new(&host.file_name()).join(file.file_name());
             let Some(version) = path.to_str().and_then(FileVersion::parse) else { continue };
-            let stamp = file.metadata().map(|found| crate::manifest::modified(&found)).unwrap_or_default();
+            let stamp = file.metadata().map_or_default(|found| crate::manifest::modified(&found));
             listed.push(ListedVersion { version, stamp: stamp.to_string() });
         }
     }

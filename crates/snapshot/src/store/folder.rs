@@ -164,7 +164,7 @@ impl SnapshotLocator {
         let shortfall =
             with_other_token.or_else(|| catalog.shortfall_of_newest(history, &newest, "the newest usable backup"));
         let shortfall = shortfall.map(|report| {
-            let before = report.next.as_ref().map(|next| format!("{next}. ")).unwrap_or_default();
+            let before = report.next.as_ref().map_or_default(|next| format!("{next}. "));
             let exact = quote(&format!("{folder}{name}"));
             report.with_next(format!("{before}To continue with the older data anyway, name it: {exact}"))
         });

@@ -53,7 +53,7 @@ pub struct RequestBudget {
 /// Adds `amount` to the counter, unless that would exceed `limit`.
 fn try_add(counter: &AtomicUsize, amount: usize, limit: usize) -> Result<(), EngineError> {
     let add = |used: usize| used.checked_add(amount).filter(|sum| *sum <= limit);
-    counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map(drop).map_err(|_| EngineError::TooManyRequests)
+    counter.try_update(Ordering::Relaxed, Ordering::Relaxed, add).map(drop).map_err(|_| EngineError::TooManyRequests)
 }
 
 impl RequestBudget {

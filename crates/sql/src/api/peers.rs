@@ -68,7 +68,7 @@ async fn handle_entry_notification(State(api): State<ApiServer>, Path(seq): Path
 
 /// Commits a batch of writes that another server has forwarded. The request must carry this server's `forward_key`.
 async fn handle_forwarded_writes(State(api): State<ApiServer>, request: axum::extract::Request) -> Response {
-    let given = request.headers().get(KEY_HEADER).map(header::HeaderValue::as_bytes).unwrap_or_default();
+    let given = request.headers().get(KEY_HEADER).map_or_default(header::HeaderValue::as_bytes);
     let key = api.engine.forward_key();
     if key.is_empty() || verify_slices_are_equal(given, key.as_bytes()).is_err() {
         return StatusCode::FORBIDDEN.into_response();

@@ -83,11 +83,7 @@ impl Engine {
     /// Returns the secret that other servers must send with forwarded writes. It is empty without a shared database.
     #[must_use]
     pub fn forward_key(&self) -> String {
-        self.shared
-            .following
-            .as_ref()
-            .map(|following| following.own.lock().facts.forward_key.clone())
-            .unwrap_or_default()
+        self.shared.following.as_ref().map_or_default(|following| following.own.lock().facts.forward_key.clone())
     }
 
     /// Returns an encoded request without commands. The leader replies to it only if it could commit a batch now.

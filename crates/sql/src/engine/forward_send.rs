@@ -137,7 +137,7 @@ impl BatchWriter {
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(request) = next.take() {
-            let command = request.forwardable().cloned().map(WireCommand::from_command).unwrap_or_default();
+            let command = request.forwardable().cloned().map_or_default(WireCommand::from_command);
             bytes += command.encoded_len();
             commands.push(command);
             requests.push(request);

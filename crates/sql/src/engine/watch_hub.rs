@@ -342,7 +342,7 @@ impl WatchStream {
     fn with_state<T: Default>(&self, act: impl FnOnce(&mut StreamState, i64) -> T) -> T {
         let mut state = self.hub.state.lock();
         let revision = state.revision;
-        state.streams.get_mut(&self.number).map(|stream| act(stream, revision)).unwrap_or_default()
+        state.streams.get_mut(&self.number).map_or_default(|stream| act(stream, revision))
     }
 
     /// Creates a watch and queues the response. If `id` is 0, the server chooses the ID.

@@ -109,7 +109,7 @@ impl ConnectionPool {
 
     /// Formats the address of the host with this index, for messages.
     pub(super) fn host_address(&self, host: usize) -> String {
-        self.endpoint.places.get(host).map(ToString::to_string).unwrap_or_default()
+        self.endpoint.places.get(host).map_or_default(ToString::to_string)
     }
 
     /// Waits for a free connection, and opens a new one if none is idle.

@@ -100,7 +100,7 @@ impl SimulatedServer {
             let ensured = local_copy::ensure(&database, spec).await;
             // The copy was moved aside without an operator.
             if let Some(old) = old.as_ref().filter(|old| set_aside_histories(&self.member).contains(old)) {
-                lost_revision = lost_revision.max(Some(old.version.revision).filter(|_| was_removed(old)));
+                lost_revision = lost_revision.max(was_removed(old).then_some(old.version.revision));
             }
             match ensured {
                 Ok(true) => {

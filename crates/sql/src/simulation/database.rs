@@ -73,7 +73,7 @@ impl SimulatedContents {
     }
 
     fn newest(&self) -> JournalPosition {
-        self.journal.last_key_value().map(|(_, entry)| entry.position).unwrap_or_default()
+        self.journal.last_key_value().map_or_default(|(_, entry)| entry.position)
     }
 
     /// Returns the mark of the entry `seq`, which distinguishes it from an entry with the same number in another

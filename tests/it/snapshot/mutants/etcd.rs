@@ -132,7 +132,7 @@ fn wait(mut child: Child) -> Option<ExitStatus> {
 
 /// The line that says why.
 fn last_line(log: &Path) -> String {
-    let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
+    let text = fs::read(log).map_or_default(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let is_why = |line: &&str| ["panic", "fatal", "Error", "error", "SIG"].iter().any(|word| line.contains(word));
     let line = text.lines().find(is_why).or_else(|| text.lines().last()).unwrap_or_default();
     line.chars().take(400).collect()

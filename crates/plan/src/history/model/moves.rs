@@ -15,7 +15,7 @@ use crate::membership::quorum;
 impl World {
     /// Returns the machines that are serving the same timeline as the machine `at`.
     pub fn cluster_of(&self, at: usize) -> Vec<usize> {
-        self.serving(at).map(|timeline| self.members(&timeline)).unwrap_or_default()
+        self.serving(at).map_or_default(|timeline| self.members(&timeline))
     }
 
     /// Gives a server that has never served its member ID, and its time on this machine.

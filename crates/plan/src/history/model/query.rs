@@ -48,7 +48,7 @@ impl ModelCatalog {
         let ends = |all: &[History]| all.iter().filter_map(|one| Some(graph.newest(facts, one)?.point)).collect();
         NewestAnswer {
             points: ends(choice.candidates()),
-            rivals: choice.chosen().map(|history| ends(&graph.rivals(history))).unwrap_or_default(),
+            rivals: choice.chosen().map_or_default(|history| ends(&graph.rivals(history))),
             rolled_back: choice.chosen().and_then(|history| graph.rolled_back(history)).cloned(),
             choice,
         }

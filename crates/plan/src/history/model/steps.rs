@@ -301,7 +301,7 @@ impl World {
         }
         data.lineage.remove(&data.timeline.cluster_id);
         let origin = DataOrigin { cluster_id: Some(data.timeline.cluster_id.clone()), ..origin };
-        (machine.data, machine.served.origin) = (Some(data), Some(origin).filter(|_| !machine.is_legacy));
+        (machine.data, machine.served.origin) = (Some(data), (!machine.is_legacy).then_some(origin));
     }
 
     fn restore(&mut self, at: usize, pick: usize) {

@@ -193,7 +193,7 @@ impl World {
 
     pub fn own(&self, server: usize) -> LocalMemberState {
         let Some(data) = &self.servers[server].data else {
-            let joining = self.servers[server].joining.map(cluster_id).unwrap_or_default();
+            let joining = self.servers[server].joining.map_or_default(cluster_id);
             return LocalMemberState { cluster_id: joining, ..LocalMemberState::default() };
         };
 

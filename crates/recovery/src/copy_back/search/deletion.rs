@@ -148,7 +148,7 @@ async fn nothing_found(
         )
     });
 
-    let since = start.map(|gap| format!(" since {}", zoned_second(gap.to_ms))).unwrap_or_default();
+    let since = start.map_or_default(|gap| format!(" since {}", zoned_second(gap.to_ms)));
     let extend = if is_limited { "extend the period, or " } else { "" };
     let advice = format!("{extend}{}{}", request.spelling_advice(&period.flags()), earlier.unwrap_or_default());
     UndeleteRefusal::NoDeletion { keys, since, advice }.into()

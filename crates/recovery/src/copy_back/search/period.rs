@@ -74,7 +74,7 @@ pub async fn period_warnings(reader: &mut ArchiveReader, filter: &ChangeFilter) 
         if reader.timelines_with(&history, revision).await.is_ok_and(|timelines| timelines.is_empty()) {
             warnings.push(format!(
                 "{flag} {revision} was read as a revision, which is not in the archive{}",
-                unix_time_hint(revision).map(|hint| format!(". {hint}")).unwrap_or_default()
+                unix_time_hint(revision).map_or_default(|hint| format!(". {hint}"))
             ));
         }
     }

@@ -68,7 +68,7 @@ impl RevertOptions<'_> {
     /// Returns the flags that repeat this revert between other moments, each with a leading space.
     #[must_use]
     pub fn flags_between(&self, to: &str, until: Option<&str>) -> String {
-        let until = until.map(|until| format!(" --until={}", quote(until))).unwrap_or_default();
+        let until = until.map_or_default(|until| format!(" --until={}", quote(until)));
         let deletes = if self.delete_created { " --delete-created" } else { "" };
         let except = except_flags(self.except.iter().copied());
         format!(" --to={}{until}{deletes}{except}", quote(to))
@@ -237,7 +237,7 @@ diagnostic! { TargetError {
     Self::EmptyPeriod => Usage("pass the moment before the bad writes to --to, and the moment after them to --until"),
     Self::FutureRevision { revision, .. } => Usage(
         "{}To list the recent revisions, run: quorate etcd-snapshot changes",
-        unix_time_hint(*revision).map(|hint| format!("{hint}. ")).unwrap_or_default()
+        unix_time_hint(*revision).map_or_default(|hint| format!("{hint}. "))
     ),
     Self::ArchiveOff => NoArchive(
         "copy the values from a snapshot instead: quorate etcd-snapshot copy-back SNAPSHOT --prefix PREFIX --overwrite"
@@ -332,7 +332,7 @@ async fn before_last_change(
         if time.is_late { "that was recorded late, at" } else { "at" },
         zoned_second(time.ms),
         format_ago(time.ms / 1000, clock::unix_seconds(clock::now())),
-        edit.as_ref().map(describe_edit).unwrap_or_default()
+        edit.as_ref().map_or_default(describe_edit)
     );
     Ok(FoundPoint { point: ArchivePoint { timeline, revision: revision - 1 }, last_update, description, notes })
 }

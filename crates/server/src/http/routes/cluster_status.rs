@@ -75,7 +75,7 @@ pub(super) fn server_view(seen: &ObservedServer, status: Option<&PolledStatus>) 
     let said = if seen.member.serves() { status.and_then(|status| status.member.as_ref()) } else { None };
     let numbers = report.as_ref().map(|report| [report.revision, report.db_size, report.db_in_use]);
     let numbers = numbers.or(said.map(|said| [said.revision, said.db_size, said.db_in_use]));
-    let [revision, db_size, db_in_use] = numbers.map(|all| all.map(Some)).unwrap_or_default();
+    let [revision, db_size, db_in_use] = numbers.map_or_default(|all| all.map(Some));
 
     let (reachable, silent) = match &seen.launcher {
         LauncherReachability::Answers => (Reachability::ControlApi, None),
@@ -108,7 +108,7 @@ pub(super) fn server_view(seen: &ObservedServer, status: Option<&PolledStatus>) 
         db_in_use,
         round_trip_ms: seen.round_trip.map(|taken| (taken.as_secs_f64() * 100_000.0).round() / 100.0),
         clock_offset_ms: seen.clock.map(|clock| clock.millis),
-        certificates: status.map(|status| status.certificates.clone()).unwrap_or_default(),
+        certificates: status.map_or_default(|status| status.certificates.clone()),
         last_snapshot: status.and_then(|status| status.snapshots.last_good.clone()),
         last_upload: status.and_then(|status| status.snapshots.s3.as_ref()?.last.clone()),
     }

@@ -33,8 +33,7 @@ pub(super) fn describe_external(status: &mut ServerStatus, service: &ExternalSer
     };
     status.servers = view.members.iter().map(describe).collect();
     if let Some(member) = &mut status.member {
-        member.name =
-            status.servers.iter().find(|one| one.id == member.id).map(|one| one.name.clone()).unwrap_or_default();
+        member.name = status.servers.iter().find(|one| one.id == member.id).map_or_default(|one| one.name.clone());
     }
     status.servers_seen = view.taken.map(clock::rfc3339);
 

@@ -34,7 +34,7 @@ pub async fn defragment(
     State(state): State<Arc<ServerState>>,
     asked: Option<JsonBody<DefragRequest>>,
 ) -> StreamResponse<DefragResult> {
-    let DefragRequest { wait } = asked.map(|JsonBody(request)| request).unwrap_or_default();
+    let DefragRequest { wait } = asked.map_or_default(|JsonBody(request)| request);
     stream::stream_response(state, ON_DISCONNECT, |state, _| maintenance::defragment(state.maintenance.clone(), wait))
 }
 
@@ -52,7 +52,7 @@ pub async fn reclaim_space(
     State(state): State<Arc<ServerState>>,
     asked: Option<JsonBody<DefragRequest>>,
 ) -> StreamResponse<ReclaimResult> {
-    let DefragRequest { wait } = asked.map(|JsonBody(request)| request).unwrap_or_default();
+    let DefragRequest { wait } = asked.map_or_default(|JsonBody(request)| request);
     stream::stream_response(state, ON_DISCONNECT, |state, _| {
         maintenance::compact_and_defrag(state.maintenance.clone(), wait)
     })

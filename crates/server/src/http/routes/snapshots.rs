@@ -230,7 +230,7 @@ pub async fn s3_options(
     LenientBody(more): LenientBody<S3Options>,
 ) -> JsonResponse<S3Options> {
     let with_more = merged_s3_config(&state, more);
-    let mut options = with_more.as_ref().map(S3Config::revealed).unwrap_or_default();
+    let mut options = with_more.as_ref().map_or_default(S3Config::revealed);
     if let Ok(target) = with_more.and_then(|s3| s3.target()) {
         options.insert("etcd-s3-proxy".into(), proxy::proxy_in_words(&target));
         if let Some(region) = found_region(&target).filter(|region| *region != target.region) {

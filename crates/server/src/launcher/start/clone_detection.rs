@@ -350,7 +350,7 @@ async fn find_original_launcher(
 /// Returns this member's previous client URLs, except those that still lead to this server.
 async fn former_urls(config: &Config, record: &ClusterRecord, own: &MemberIdentity) -> Vec<String> {
     let server = record.servers.iter().find(|server| server.member_id == own.member_id);
-    urls_of_other_hosts(config, server.map(|server| server.former_urls.clone()).unwrap_or_default()).await
+    urls_of_other_hosts(config, server.map_or_default(|server| server.former_urls.clone())).await
 }
 
 /// Replaces each DNS name in `urls` with its addresses, and leaves out the URLs that lead to this server.

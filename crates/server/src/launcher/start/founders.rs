@@ -249,7 +249,7 @@ struct PeerPort<'a> {
 impl PeerPort<'_> {
     /// Returns the random ID of this server's remote listener.
     fn instance(&self) -> String {
-        self.remote.map(|remote| remote.access.instance.clone()).unwrap_or_default()
+        self.remote.map_or_default(|remote| remote.access.instance.clone())
     }
 
     /// Opens the port unless it is open, and returns the URLs to test. `own` is this server's entry in `server`.
@@ -309,7 +309,7 @@ async fn run_rounds(
             if all_forming_since.is_some_and(|since| since.elapsed() >= REFUSAL_DELAY) {
                 return Err(refusal.clone().into());
             }
-            let silent = describe_unreachable(&seen).map(|why| format!("; {why}")).unwrap_or_default();
+            let silent = describe_unreachable(&seen).map_or_default(|why| format!("; {why}"));
             let why = format!("waiting for a server that has the cluster's data: {}{silent}", refusal.message);
             if started.elapsed() >= Duration::from_secs(1) && waiting.should_log(&why) {
                 let next = refusal.next.as_ref().map(|next| format!("{next}. While this server runs, add --yes"));

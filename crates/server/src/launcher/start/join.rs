@@ -194,7 +194,7 @@ impl Joiner<'_> {
             };
 
             let hint = why.hint(self.returns.then_some(&restore));
-            let code = refused.map(|(code, _)| format!(" (code: {code})")).unwrap_or_default();
+            let code = refused.map_or_default(|(code, _)| format!(" (code: {code})"));
             report_waiting(&mut waiting, &format!("waiting to join: {}{code}", why.why), hint.as_deref());
             backoff.wait().await;
         }

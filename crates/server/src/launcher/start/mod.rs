@@ -357,7 +357,7 @@ fn remote_port_need(config: &Config, data: &DataDir, plan: &StartPlan, found: &D
 /// Warns if the `server` option lists servers that are not in the cluster record. The option is ignored when the server
 /// has data, but unknown entries suggest that the operator meant a different cluster.
 fn warn_about_ignored_servers(config: &Config, remembered: Option<&ClusterRecord>) {
-    let servers = remembered.map(|record| record.servers.as_slice()).unwrap_or_default();
+    let servers = remembered.map_or_default(|record| record.servers.as_slice());
     // Never warn about a DNS name, because it cannot be matched with a recorded address here. A member that has not
     // been adopted has no URL to match.
     let is_known = |url: &ServerUrl| {

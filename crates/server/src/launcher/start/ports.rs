@@ -33,7 +33,7 @@ pub(crate) enum PortError {
 }
 
 fn holder_suffix(holder: Option<&str>) -> String {
-    holder.map(|holder| format!(" by {holder}")).unwrap_or_default()
+    holder.map_or_default(|holder| format!(" by {holder}"))
 }
 
 fn lists_urls(option: &str) -> bool {

@@ -102,7 +102,7 @@ pub(in crate::launcher) async fn reconcile_data(
     let hosts: Vec<String> = unmanaged.filter_map(|url| Some(EtcdUrl::parse(url, true).ok()?.host)).collect();
     let (mut former, servers): (Vec<_>, Vec<_>) =
         survey::other_servers(config, record).into_iter().partition(|url| hosts.contains(&url.host));
-    former.extend(record.map(survey::former_servers).unwrap_or_default());
+    former.extend(record.map_or_default(survey::former_servers));
 
     // A recovered server must answer the servers that know it, even if it knows none of them.
     let expects_others = record.is_some_and(|record| record.expects_others)

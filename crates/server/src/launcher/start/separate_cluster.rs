@@ -223,7 +223,7 @@ async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppE
     let without_cas = data.clone().at(&data.tls());
     let port = ports::bind_remote(config).map_or(RemotePort::Closed, RemotePort::Bound);
     let listener = port.open(password, &without_cas, ServerTls::temporary)?.remote;
-    let instance = listener.as_ref().map(|listener| listener.access.instance.clone()).unwrap_or_default();
+    let instance = listener.as_ref().map_or_default(|listener| listener.access.instance.clone());
 
     let mut waiting = LogThrottle::default();
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
@@ -235,7 +235,7 @@ async fn wait_until_accepted(config: &Config, data: &DataDir) -> Result<(), AppE
             break;
         }
 
-        let cause = listed.failures.first().map(|error| ErrorReport::of(error).message).unwrap_or_default();
+        let cause = listed.failures.first().map_or_default(|error| ErrorReport::of(error).message);
         let why = format!("waiting to join until the servers in `server` accept the configured token: {cause}");
         if waiting.should_log(&why) {
             let next = "restart the other servers with the same token. A server that has data keeps its own token, so \

@@ -144,7 +144,7 @@ impl StartContext<'_> {
         let given = given.or_else(|| quorate_pki::token::read(data).ok().flatten()).ok_or(JoinError::NoToken)?;
         let password = quorate_pki::token::parse(given.reveal())?.password.to_owned();
         let OpenedPort { token, remote } = port.open(Secret::new(password), data, ServerTls::temporary)?;
-        let instance = remote.as_ref().map(|remote| remote.access.instance.clone()).unwrap_or_default();
+        let instance = remote.as_ref().map_or_default(|remote| remote.access.instance.clone());
 
         let is_listed = plan.decision == StartDecision::Found;
         let mut joiner = Joiner {

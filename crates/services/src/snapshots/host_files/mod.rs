@@ -51,7 +51,7 @@ pub(crate) fn are_at_risk(service: &SnapshotService) -> bool {
 
     let scan = service.host_files.scan.borrow().clone();
     let stored: StoredVersions =
-        service.host_files.bucket.borrow().keeper.as_ref().map(|keeper| keeper.stored.clone()).unwrap_or_default();
+        service.host_files.bucket.borrow().keeper.as_ref().map_or_default(|keeper| keeper.stored.clone());
     scan.failure.is_some()
         || scan.scanned.is_empty()
         || scan.scanned.iter().any(ScannedPath::is_incomplete)

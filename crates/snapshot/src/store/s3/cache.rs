@@ -46,7 +46,7 @@ impl MetadataCache {
         let read = path.and_then(|path| std::fs::read(path).ok());
         let file = read.and_then(|bytes| serde_json::from_slice::<CacheFile>(&bytes).ok());
         let (known, index) =
-            file.filter(|file| file.version == CACHE_VERSION).map(|file| (file.known, file.index)).unwrap_or_default();
+            file.filter(|file| file.version == CACHE_VERSION).map_or_default(|file| (file.known, file.index));
         Self { path: path.map(Path::to_path_buf), known, index, is_changed: false }
     }
 

@@ -138,7 +138,7 @@ impl DownloadStream {
 
     /// Replaces the body with a response that has the bytes from `position`.
     async fn request_rest(&mut self, is_ranged: bool) -> Result<(), S3Error> {
-        let last = self.end.map(|end| end.saturating_sub(1).to_string()).unwrap_or_default();
+        let last = self.end.map_or_default(|end| end.saturating_sub(1).to_string());
         let range = is_ranged.then(|| format!("bytes={}-{last}", self.position));
         let request = get_request(&self.bucket, &self.key).await?.set_range(range);
 

@@ -527,7 +527,7 @@ fn transport_error<E: Error + 'static>(target: &S3Target, error: &SdkError<E, Ht
         return (S3ErrorKind::Proxy, format!("cannot connect to {host} through the proxy {proxy}: {message_text}"));
     }
     if all.contains("proxy") || all.contains("tunnel") {
-        let proxy = proxy::proxy_host(target).map(|proxy| format!(" {proxy}")).unwrap_or_default();
+        let proxy = proxy::proxy_host(target).map_or_default(|proxy| format!(" {proxy}"));
         return (S3ErrorKind::Proxy, format!("the proxy{proxy} refused the connection to {host}: {message_text}"));
     }
 

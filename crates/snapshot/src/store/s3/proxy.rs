@@ -25,7 +25,7 @@ pub(super) fn proxy_host(target: &S3Target) -> Option<String> {
 }
 
 fn port_suffix(port: Option<u16>) -> String {
-    port.map(|port| format!(":{port}")).unwrap_or_default()
+    port.map_or_default(|port| format!(":{port}"))
 }
 
 /// Percent-encodes `text` for use in a URL.
@@ -44,7 +44,7 @@ pub(super) fn proxy(target: &S3Target) -> Option<Intercept> {
     match &target.proxy {
         ProxyMode::None => None,
         ProxyMode::Environment => environment_proxy(&endpoint),
-        ProxyMode::Url(url) => Matcher::builder().all(url.reveal().to_owned()).build().intercept(&endpoint),
+        ProxyMode::Url(url) => Matcher::builder().all(url.reveal().to_owned()).build_lossy().intercept(&endpoint),
     }
 }
 
@@ -62,7 +62,7 @@ fn is_exempt(endpoint: &Uri, no_proxy: &str) -> bool {
     let port = endpoint.port_u16().unwrap_or(if endpoint.scheme_str() == Some("http") { 80 } else { 443 });
     let no_proxy = no_proxy.to_lowercase();
     let hosts: Vec<&str> = no_proxy.split(',').filter_map(|entry| host_for_port(entry.trim(), port)).collect();
-    let matcher = Matcher::builder().all("http://proxy.invalid").no(hosts.join(",")).build();
+    let matcher = Matcher::builder().all("http://proxy.invalid").no(hosts.join(",")).build_lossy();
     let Ok(endpoint) = endpoint.to_string().to_lowercase().parse::<Uri>() else { return false };
     hosts.contains(&"*") || matcher.intercept(&endpoint).is_none()
 }

@@ -95,7 +95,7 @@ impl WriteBatch<'_> {
         };
 
         self.add_version(change.record.key, &Bytes::copy_from_slice(change.value), version)?;
-        let key = self.events.last().map(|event| event.key.clone()).unwrap_or_default();
+        let key = self.events.last().map_or_default(|event| event.key.clone());
         self.reassign_lease(&key, before, change.lease);
         Ok(())
     }

@@ -117,7 +117,7 @@ impl WriteBatch<'_> {
         };
         self.add_version(&request.key, &value, version)?;
 
-        let key = self.events.last().map(|event| event.key.clone()).unwrap_or_default();
+        let key = self.events.last().map_or_default(|event| event.key.clone());
         self.reassign_lease(&key, before.map_or(0, |before| before.lease), lease);
         Ok(PutResponse { header: Some(ResponseHeader { revision, ..ResponseHeader::default() }), prev_kv })
     }

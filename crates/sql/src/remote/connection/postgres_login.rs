@@ -137,7 +137,8 @@ impl PostgresLogin<'_> {
     fn with_own_options(&self, startup: &[u8]) -> Vec<u8> {
         let (version, parameters) = startup.split_at(startup.len().min(4));
         let texts: Vec<&[u8]> = parameters.split(|byte| *byte == 0).collect();
-        let pairs = texts.chunks_exact(2).filter(|pair| !pair[0].is_empty() && pair[0] != b"options");
+        let (pairs, _) = texts.as_chunks();
+        let pairs = pairs.iter().filter(|[name, _]| !name.is_empty() && name != b"options");
         let mut texts: Vec<&[u8]> = pairs.flatten().copied().collect();
         let escaped = |text: &str| text.replace('\\', r"\\").replace(' ', r"\ ");
         let settings = self.settings.iter().map(|(name, value)| format!("-c {name}={}", escaped(value)));

@@ -250,7 +250,7 @@ impl Revert {
         }
         if !output::print_structured(&self.to_json(), format)? && may_have_written {
             let done = format!("Reverted {}. No other key was changed.", plural(self.reverted(), "key"));
-            let undo = self.undo.as_ref().map(|undo| format!(" To undo this, run: {undo}")).unwrap_or_default();
+            let undo = self.undo.as_ref().map_or_default(|undo| format!(" To undo this, run: {undo}"));
             output::print_stdout(&output::format_advice(&format!("{done}{undo}"), 0))?;
         }
         written

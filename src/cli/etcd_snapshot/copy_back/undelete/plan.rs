@@ -79,7 +79,7 @@ pub(super) fn describe_result(plan: &UndeletePlan, summary: &CopyBackSummary) ->
     let mut text = format!("Brought back {}. No other key was changed.\n", plural(summary.copied, "key"));
     if !summary.changed.is_empty() {
         let keys = plural(summary.changed.len(), "key");
-        let example = summary.changed.first().map(|key| shortened_key(key)).unwrap_or_default();
+        let example = summary.changed.first().map_or_default(|key| shortened_key(key));
         text +=
             &format_sentence(&format!("Skipped {keys} that clients created again in the meantime, such as {example}"));
     }
