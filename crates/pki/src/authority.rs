@@ -17,7 +17,7 @@ use crate::ca_file::{CaFile, TrustScope};
 use crate::error::PkiError;
 use crate::kdf::KEY_BYTES;
 use crate::signer::CaSigner;
-use crate::tls::{der_certificates, key_pair_in, read_if_exists, to_system_time};
+use crate::tls::{der_certificates, generate_key, key_pair_in, read_if_exists, to_system_time};
 use crate::x509::{self, GENERATED_NAME_PREFIX};
 
 /// The base file name of the CA that signs server and client certificates.
@@ -65,7 +65,7 @@ impl CaKeyPair {
         now: SystemTime,
     ) -> Result<Self, PkiError> {
         let failed = |source| PkiError::Issue { name: name.to_owned(), source };
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = generate_key().map_err(failed)?;
         // The random suffix keeps the name unique, even if two CAs are created in the same second.
         let unique = random::random_bytes::<4>().map(hex::encode).map_err(PkiError::Random)?;
         let name = format!("{GENERATED_NAME_PREFIX}{name}@{}-{unique}", clock::unix_seconds(now));

@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime};
 
 use quorate_base::clock;
 use quorate_base::datadir::DataDir;
-use rcgen::KeyPair;
 use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::server::ParsedCertificate;
@@ -14,7 +13,7 @@ use x509_parser::prelude::ParsedExtension;
 use crate::authority::{CaBundle, CaKeyPair, CertificateAuthority, PEER_CA, SERVER_CA};
 use crate::error::PkiError;
 use crate::leaf::{self, LeafSubject, SubjectAltNames};
-use crate::tls::{parse_certificates, provider, to_system_time};
+use crate::tls::{generate_key, parse_certificates, provider, to_system_time};
 use crate::x509;
 
 const TRIAL_LIFETIME: Duration = Duration::from_secs(3600);
@@ -88,7 +87,7 @@ pub(crate) fn try_certificate(
 ) -> Result<(), String> {
     let subject = LeafSubject { organization: None, common_name: Some("etcd-server") };
     let not_after = authority.leaf_expiry(now, TRIAL_LIFETIME);
-    let issued = KeyPair::generate()
+    let issued = generate_key()
         .and_then(|key| leaf::sign(&key, subject, true, names.all(), now, not_after, authority))
         .map_err(|error| format!("it cannot sign a certificate: {error}"))?;
     let chain = parse_certificates(SERVER_CA, issued.as_bytes()).map_err(|error| error.to_string())?;

@@ -57,7 +57,7 @@ impl CertificateExpiry {
 /// This takes 50 to 100 ms (measured) once per process, so call it in parallel with other work. Errors are ignored
 /// here, because they recur and are reported when a key is generated.
 pub fn warm_up() {
-    let _ = rcgen::KeyPair::generate();
+    let _ = tls::generate_key();
 }
 
 /// The state of the certificates after a call to [`ensure`].
@@ -302,6 +302,18 @@ mod tests {
 
     fn ensure(data: &DataDir, names: &SubjectAltNames, etcd: EtcdState) -> Result<CertificateStatus, PkiError> {
         super::ensure(data, names, CaSource::Create, etcd)
+    }
+
+    /// A TLS 1.2 client cannot use a certificate on a curve that it does not offer.
+    #[test]
+    fn generated_keys_are_on_p256() {
+        let (_dir, data) = data();
+        ensure(&data, &names(&[]), EtcdState::Stopped).unwrap();
+
+        for name in [SERVER_CA, PEER_CA, CLIENT_LEAF, "server-client"] {
+            let pem = std::fs::read_to_string(data.certificate(name).key).unwrap();
+            assert_eq!(tls::key_pair_in(&pem).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256, "{name}");
+        }
     }
 
     #[test]

@@ -30,7 +30,7 @@ use crate::authority::{CaSource, CertificateAuthority, SERVER_CA};
 use crate::error::PkiError;
 use crate::leaf;
 use crate::leaf::{LAUNCHER_LEAF, LeafSubject};
-use crate::tls::{der_certificates, read_if_exists, to_system_time, validity};
+use crate::tls::{der_certificates, generate_key, read_if_exists, to_system_time, validity};
 
 /// The name of the file with the CAs that the program trusts.
 pub const AUTHORITY_FILE: &str = "server-ca.crt";
@@ -223,7 +223,7 @@ pub fn provide(data: &DataDir, wanted: &ClientCertSpec, when: RenewalMode) -> Re
         return Ok(ProvisionedCert { not_after, why: are_new.then(|| "the CAs have changed".to_owned()), closed });
     };
     let failed = |source| PkiError::Issue { name: wanted.name.clone(), source };
-    let key = key.map_or_else(KeyPair::generate, Ok).map_err(failed)?;
+    let key = key.map_or_else(generate_key, Ok).map_err(failed)?;
     let not_after = authority.leaf_expiry(now, lifetime);
     let text = leaf::sign(&key, subject, false, &BTreeSet::new(), now, not_after, &authority).map_err(failed)?;
     place.write_if_changed(KEY_FILE, &key.serialize_pem(), wanted.mode)?;
@@ -251,7 +251,7 @@ pub fn issue_in_memory(data: &DataDir, wanted: &ClientCertSpec) -> Result<[Clien
     note_export(data)?;
     let subject = LeafSubject { organization: Some(&wanted.name), common_name: wanted.user.as_deref() };
     let failed = |source| PkiError::Issue { name: wanted.name.clone(), source };
-    let key = KeyPair::generate().map_err(failed)?;
+    let key = generate_key().map_err(failed)?;
     let not_after = authority.leaf_expiry(now, DAY * wanted.days);
     let certificate = leaf::sign(&key, subject, false, &BTreeSet::new(), now, not_after, &authority).map_err(failed)?;
     let file = |name, mode, pem| ClientCertFile { name, mode, pem: Secret::new(pem) };

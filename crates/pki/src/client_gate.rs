@@ -8,12 +8,13 @@
 use quorate_base::datadir::DataDir;
 use quorate_base::durable;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, IsCa, Issuer, KeyIdMethod, KeyPair,
-    KeyUsagePurpose, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, IsCa, Issuer, KeyIdMethod, KeyUsagePurpose,
+    SerialNumber, date_time_ymd,
 };
 
 use crate::authority::SERVER_CA;
 use crate::error::PkiError;
+use crate::tls::generate_key;
 
 /// Makes etcd reject all new client connections, by removing its certificate revocation list.
 ///
@@ -40,7 +41,7 @@ fn empty_revocation_list() -> Result<Vec<u8>, rcgen::Error> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::CrlSign];
-    let issuer = Issuer::new(params, KeyPair::generate()?);
+    let issuer = Issuer::new(params, generate_key()?);
     let list = CertificateRevocationListParams {
         this_update: date_time_ymd(2000, 1, 1),
         next_update: date_time_ymd(2049, 12, 31),

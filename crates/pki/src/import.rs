@@ -16,7 +16,7 @@ use crate::error::PkiError;
 use crate::leaf::{
     self, LAUNCHER_LEAF, LEAF_PROFILES, LeafSubject, PEER_LEAF, SERVER_LEAF, SubjectAltNames, alt_name_text, sign,
 };
-use crate::tls::{der_certificates, pem_text, private_key_in, validity};
+use crate::tls::{der_certificates, generate_key, pem_text, private_key_in, validity};
 use crate::x509;
 
 /// The maximum number of certificates in one imported CA file. Both files must fit in a seal, even during a rotation.
@@ -148,7 +148,7 @@ pub fn issue_unmanaged_peer(data: &DataDir, names: &SubjectAltNames) -> Result<(
     let now = clock::now();
     let failed = |source| PkiError::Issue { name: "peer".to_owned(), source };
     let authority = CertificateAuthority::load(PEER_CA, &data.certificate(PEER_CA), CaSource::MustExist, now)?;
-    let key = KeyPair::generate().map_err(failed)?;
+    let key = generate_key().map_err(failed)?;
     let not_after = authority.leaf_expiry(now, UNMANAGED_PEER_LIFETIME);
     let subject = LeafSubject { organization: None, common_name: Some("etcd-peer") };
     let certificate = sign(&key, subject, true, names.all(), now, not_after, &authority).map_err(failed)?;

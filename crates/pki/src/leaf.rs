@@ -15,7 +15,9 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::authority::{CLOCK_SKEW_TOLERANCE, CaBundle, CertificateAuthority, SERVER_CA};
 use crate::error::PkiError;
-use crate::tls::{TlsIdentity, der_certificates, parse_certificates, pem_text, read_if_exists, to_system_time};
+use crate::tls::{
+    TlsIdentity, der_certificates, generate_key, parse_certificates, pem_text, read_if_exists, to_system_time,
+};
 
 /// How long a new leaf certificate is valid.
 pub(super) const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
@@ -191,7 +193,7 @@ pub(super) fn issue(
     let key = if let Some(key) = read_key(files) {
         key
     } else {
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = generate_key().map_err(failed)?;
         durable::write_file(&files.key, key.serialize_pem().as_bytes(), files.key_access)?;
         key
     };
@@ -208,7 +210,7 @@ pub fn temporary_launcher(cas: &CaBundle, data: &DataDir, now: SystemTime) -> Re
     let files = data.certificate(SERVER_CA);
     let authority = CertificateAuthority::parse(&files, &cas.server.certificate, cas.server.key.reveal(), now)?;
     let subject = LeafSubject { organization: Some(LAUNCHER_ORGANIZATION), common_name: Some("root") };
-    let key = KeyPair::generate().map_err(failed)?;
+    let key = generate_key().map_err(failed)?;
     let not_after = authority.leaf_expiry(now, LEAF_LIFETIME);
     // A new machine's clock may be ahead of the cluster's clocks.
     let not_before = now - LEAF_LIFETIME;

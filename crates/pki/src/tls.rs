@@ -160,6 +160,11 @@ pub(super) fn private_key_in(pem: &str) -> Option<Secret> {
     Some(Secret::new(pem::encode_config(&pem::Pem::new(key.label, key.contents), lines)))
 }
 
+/// Generates an ECDSA key on the curve P-256, which every TLS client supports. rcgen's default is P-384.
+pub(super) fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// Parses the first private key in `pem`.
 pub(super) fn key_pair_in(pem: &str) -> Result<KeyPair, rcgen::Error> {
     KeyPair::from_pem(private_key_in(pem).ok_or(rcgen::Error::CouldNotParseKeyPair)?.reveal())
