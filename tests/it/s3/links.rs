@@ -120,11 +120,12 @@ fn check_waits_for_a_throttled_overwrite_and_finds_broken_paging() {
     let store = Store::start();
     let node = Node::new(&Etcd::usual()).config(&store.config());
 
-    let throttled = Fault::Answer(429, "TooManyRequests", "one write per second", vec![("retry-after", "2")]);
+    // The SDK's latest defaults would wait for at most five seconds more than their own backoff.
+    let throttled = Fault::Answer(429, "TooManyRequests", "one write per second", vec![("retry-after", "10")]);
     store.inject(throttled, 1, 2, |seen| seen.method == "PUT");
     let begun = Instant::now();
     node.quorate(&["etcd-snapshot", "s3-check"]).succeeds();
-    assert!(begun.elapsed() >= Duration::from_secs(4), "Retry-After was ignored");
+    assert!(begun.elapsed() >= Duration::from_secs(20), "Retry-After was ignored");
 
     let cut = Fault::Body("<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>");
     store.inject(cut, 0, usize::MAX, |seen| seen.is("GET", "max-keys=1"));

@@ -128,7 +128,9 @@ impl CachedCredentials {
         match &self.origin {
             CredentialOrigin::Provider(provider) => provider.provide_credentials().await,
             CredentialOrigin::DefaultChain { http, region } => {
-                let around = ProviderConfig::default().with_http_client(http.clone());
+                let around = ProviderConfig::default()
+                    .with_behavior_version(Some(super::sdk_behavior()))
+                    .with_http_client(http.clone());
                 let chain = DefaultCredentialsChain::builder().region(sts_region(&around, region));
                 chain.configure(around).build().await.provide_credentials().await
             }
