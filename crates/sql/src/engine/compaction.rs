@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use parking_lot::RwLockWriteGuard;
 use quorate_base::clock;
 use quorate_boltdb::keyspace;
 use quorate_plan::revision::{RESTART_WATCHERS_WARNING, RevisionBump};
@@ -95,8 +96,14 @@ impl Engine {
         let mut after = None;
         loop {
             let mut rows = Vec::new();
-            after = self.shared.index_mut().compact(revision, after.as_deref(), KEYS_PER_STEP, &mut rows);
+            {
+                // After a plain unlock, the next step could take the lock again before a waiting request wakes up.
+                let mut index = self.shared.index_mut();
+                after = index.compact(revision, after.as_deref(), KEYS_PER_STEP, &mut rows);
+                RwLockWriteGuard::unlock_fair(index);
+            }
             pending.extend(rows);
+
             if after.is_none() || pending.len() >= MAX_PENDING_ROWS {
                 self.remove_rows(&mut pending).await?;
             }
