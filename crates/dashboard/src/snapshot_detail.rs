@@ -299,7 +299,7 @@ pub async fn download(
         Ok(Some(file)) => {
             let attachment = format!("attachment; filename=\"{}\"", name.replace(['"', '\\'], ""));
             let kind = (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-            let named = HeaderValue::try_from(attachment).ok().map(|name| (CONTENT_DISPOSITION, name));
+            let named = HeaderValue::from_bytes(attachment.as_bytes()).ok().map(|name| (CONTENT_DISPOSITION, name));
             return (AppendHeaders([Some(kind), named].into_iter().flatten()), Body::from_stream(file)).into_response();
         }
         Ok(None) => None,
