@@ -116,7 +116,10 @@ else
     # dpkg-shlibdeps must be run in a package source tree.
     mkdir -p "$stage/source/debian"
     printf 'Source: quorate\n\nPackage: quorate\nArchitecture: any\n' >"$stage/source/debian/control"
-    libraries=$(cd "$stage/source" && dpkg-shlibdeps -O -e ../quorate 2>log) || { cat "$stage/source/log" >&2; exit 1; }
+    # Prefer the distribution's libraries to those of a compiler that was installed without a package.
+    packaged=/lib/$(uname -m)-linux-gnu
+    libraries=$(cd "$stage/source" && dpkg-shlibdeps -l"$packaged" -O -e ../quorate 2>log) ||
+        { cat "$stage/source/log" >&2; exit 1; }
     libraries=${libraries#shlibs:Depends=}
 fi
 cat >"$tree/DEBIAN/control" <<CONTROL

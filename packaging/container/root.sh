@@ -29,8 +29,16 @@ install -D -m 755 "$executable" "$root/usr/bin/quorate"
 if [ -n "${3:-}" ]; then
     cp -R "$3/." "$root/"
 else
-    # Copy the executable's shared libraries and the dynamic loader.
-    ldd "$executable" | grep -o '/[^ ]*' | while read -r library; do
+    # Copy the executable's shared libraries and the dynamic loader. Take the distribution's libraries, because the
+    # image's loader would not search the directory of a compiler that was installed without a package.
+    libraries=$(LD_LIBRARY_PATH=/lib/$(uname -m)-linux-gnu ldd "$executable" 2>&1)
+    case $libraries in *'not found'*)
+        say "$executable needs libraries that this distribution does not have:"
+        say "$libraries"
+        exit 5
+        ;;
+    esac
+    echo "$libraries" | grep -o '/[^ ]*' | while read -r library; do
         install -D -m 755 "$(readlink -f "$library")" "$root$library"
     done
 fi
