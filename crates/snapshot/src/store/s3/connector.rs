@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use aws_config::BehaviorVersion;
 use aws_smithy_http_client::proxy::ProxyConfig;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
@@ -35,6 +36,13 @@ use crate::store::s3::transport::StoreTransport;
 /// proxy.
 const METADATA_ADDRESSES: &str =
     "169.254.169.254,169.254.170.2,169.254.170.23,fd00:ec2::254,fd00:ec2::23,localhost,127.0.0.1,::1";
+
+/// Returns the version of the SDK's defaults. Later versions use up their attempts within half a second, shorten a
+/// store's `Retry-After`, and leave the renewal of an instance's credentials to a cache that quorate turns off.
+#[allow(deprecated, reason = "the SDK deprecates every version but the latest")]
+pub(super) fn sdk_behavior() -> BehaviorVersion {
+    BehaviorVersion::v2026_01_12()
+}
 
 /// Returns the HTTP client for the object store.
 pub(super) fn store_client(target: &S3Target) -> Result<SharedHttpClient, S3Error> {

@@ -129,7 +129,7 @@ impl CachedCredentials {
             CredentialOrigin::Provider(provider) => provider.provide_credentials().await,
             CredentialOrigin::DefaultChain { http, region } => {
                 let around = ProviderConfig::default()
-                    .with_behavior_version(Some(super::sdk_behavior()))
+                    .with_behavior_version(Some(connector::sdk_behavior()))
                     .with_http_client(http.clone());
                 let chain = DefaultCredentialsChain::builder().region(sts_region(&around, region));
                 chain.configure(around).build().await.provide_credentials().await

@@ -45,7 +45,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aws_config::BehaviorVersion;
 use aws_credential_types::provider::SharedCredentialsProvider;
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::{
@@ -74,13 +73,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_DELETE_KEYS: usize = 1000;
 /// The content type of manifests, holds and the index.
 const JSON_CONTENT_TYPE: &str = "application/json";
-
-/// Returns the version of the SDK's defaults. Later versions use up their attempts within half a second, shorten a
-/// store's `Retry-After`, and leave the renewal of an instance's credentials to a cache that quorate turns off.
-#[allow(deprecated, reason = "the SDK deprecates every version but the latest")]
-fn sdk_behavior() -> BehaviorVersion {
-    BehaviorVersion::v2026_01_12()
-}
 
 /// A client for one folder in one S3 bucket.
 #[derive(Clone, Debug)]
@@ -227,7 +219,7 @@ impl Bucket {
         let retries = RetryPartition::custom("s3").token_bucket(TokenBucket::unlimited()).build();
 
         let mut config = aws_sdk_s3::Config::builder()
-            .behavior_version(sdk_behavior())
+            .behavior_version(connector::sdk_behavior())
             .http_client(http)
             .interceptor(headers::MergeRepeatedHeaders)
             .credentials_provider(credentials.clone())
