@@ -1,6 +1,4 @@
 //! What a server that joins waits for, instead of ending, and how it finds out who is meant by a URL.
-//!
-//! Names of hosts are hexadecimal addresses here: `getaddrinfo` resolves them without a file or a server (`inet_aton`).
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -12,16 +10,12 @@ use quorate_base::error::ErrorCode;
 
 use super::join::wait_for_voters;
 use super::refused::replace;
+use crate::kit::dns::Dns;
 use crate::kit::relay::balance;
 use crate::kit::{Cluster, Etcd, Node, eventually};
 
 fn control(node: &Node) -> SocketAddr {
     SocketAddr::new(node.host.address, node.ports.supervisor())
-}
-
-/// The host of a node as a name that resolves to its address.
-fn name_of(address: Ipv4Addr) -> String {
-    format!("0x{:08x}", u32::from(address))
 }
 
 /// Answers each connection to an address with a text, until it is stopped.
@@ -84,14 +78,16 @@ fn a_joiner_waits_for_a_server_that_hangs_up_and_passes_over_one_that_is_none() 
 #[test]
 fn a_load_balancer_in_front_of_all_servers_is_a_cluster_to_join() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 2);
+    let Some(dns) = Dns::for_cluster(&mut cluster) else { return };
     let address = Ipv4Addr::new(127, 0, 0, 9);
+    dns.add("balancer.test", address);
     let port = cluster[0].ports.supervisor();
     // The first connection leads back to the server that joins.
     balance(TcpListener::bind((address, port)).unwrap(), vec![control(&cluster[1]), control(&cluster[0])]);
     for node in cluster.nodes_mut() {
-        node.args.extend([format!("--tls-san={}", name_of(address)), format!("--node-external-ip={address}")]);
+        node.args.extend(["--tls-san=balancer.test".into(), format!("--node-external-ip={address}")]);
     }
-    replace(&mut cluster[1], "server", &format!("https://{}:{port}", name_of(address)));
+    replace(&mut cluster[1], "server", &format!("https://balancer.test:{port}"));
     cluster[0].start_ready();
     cluster[1].start_ready();
     wait_for_voters(&cluster[0], 2);
@@ -111,8 +107,11 @@ fn a_load_balancer_in_front_of_all_servers_is_a_cluster_to_join() {
 #[test]
 fn founders_find_themselves_in_a_list_of_other_names() {
     let mut cluster = Cluster::founding(&Etcd::usual(), 2);
+    let Some(dns) = Dns::for_cluster(&mut cluster) else { return };
+    dns.add("first.example.test", Ipv4Addr::new(127, 0, 0, 2));
+    dns.add("second.example.test", Ipv4Addr::new(127, 0, 0, 3));
     let port = cluster[0].ports.supervisor();
-    let list = [2, 3].map(|last| format!("https://{}:{port}", name_of(Ipv4Addr::new(127, 0, 0, last)))).join(",");
+    let list = format!("https://first.example.test:{port},https://second.example.test:{port}");
     for node in cluster.nodes_mut() {
         replace(node, "server", &list);
     }

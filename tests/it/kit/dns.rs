@@ -34,6 +34,12 @@ impl Dns {
         let lines = nodes.iter().map(|node| format!("{} {}\n", node.host.address, node.dns_name()));
         fs::write(self.0.path(), lines.fold("127.0.0.1 localhost\n".to_owned(), |text, line| text + &line)).unwrap();
     }
+
+    /// Adds a name, which lasts until the next update.
+    pub fn add(&self, name: &str, address: Ipv4Addr) {
+        let known = fs::read_to_string(self.0.path()).unwrap();
+        fs::write(self.0.path(), format!("{known}{address} {name}\n")).unwrap();
+    }
 }
 
 impl Node {
