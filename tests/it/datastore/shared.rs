@@ -399,6 +399,35 @@ fn a_server_keeps_to_its_number_of_connections(kind: Kind) {
     node.stop();
 }
 
+/// The first server has generated CAs of its own by the time that its write fails.
+#[test]
+fn server_that_failed_to_create_the_cluster_joins_its_rival() {
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let [mut earlier, mut loser, mut winner] = ["n0", "n1", "n2"].map(|name| server(&database, name, TOKEN));
+    earlier.start_ready();
+    earlier.stop();
+    database.execute(
+        "cluster",
+        "TRUNCATE quorate_journal, quorate_image, quorate_server;
+         CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE read_only_sql_transaction; END';
+         CREATE TRIGGER refuse BEFORE INSERT ON quorate_journal EXECUTE FUNCTION refuse()",
+    );
+
+    loser.start();
+    loser.wait_event("database-waiting", &[]);
+    assert!(loser.data_dir.join("server/tls/etcd/server-ca.crt").exists());
+
+    loser.signal(Signal::SIGSTOP);
+    database.execute("cluster", "DROP TRIGGER refuse ON quorate_journal");
+    winner.start_ready();
+    loser.signal(Signal::SIGCONT);
+    loser.wait_ready();
+
+    assert!(winner.has_event("database-begun") && !loser.has_event("database-begun"));
+    winner.access().put_value("from", "winner").unwrap();
+    assert_eq!(loser.etcdctl(&["get", "from", "--print-value-only"]), "winner\n");
+}
+
 /// PgBouncer gives each transaction another connection, where statements of before are unknown.
 #[test]
 fn servers_share_a_database_behind_a_pooler() {

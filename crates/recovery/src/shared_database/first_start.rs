@@ -83,16 +83,9 @@ pub struct FirstStart<'a> {
 /// What a new server finds in the database.
 enum DatabaseContents {
     Seals(Vec<SealedCaBundle>),
+    /// This server has tried to create the cluster, but another server was first.
+    RivalCluster,
     Nothing,
-}
-
-/// The result of trying to create the cluster in an empty database.
-enum CreateOutcome {
-    Created,
-    /// Another server created the cluster first.
-    LostRace,
-    /// The database failed, and a retry may succeed.
-    Failed(DatabaseError),
 }
 
 impl FirstStart<'_> {
@@ -107,32 +100,40 @@ impl FirstStart<'_> {
         let mut waiting = LogThrottle::default();
         let mut unsealed_at = None;
 
+        // An attempt that reports a failure may still take effect. All attempts therefore use one cluster ID, which
+        // shows whose CAs the database holds.
+        let id = random_bytes::<8>().map(u64::from_be_bytes).map_err(system_error("get random numbers"))?;
+        let mut proposed_id = None;
+
         loop {
-            let failure = match self.fetch_seals(&database, &mut unsealed_at).await {
+            let failure = match self.fetch_seals(&database, proposed_id, &mut unsealed_at).await {
                 Ok(DatabaseContents::Seals(seals)) => {
                     // The next start must not serve a cluster that has rejected this server.
                     let installed = self.install_cas_from_seals(seals).await;
                     return installed.inspect_err(|_| discard_copy(self.data, &database));
                 }
+                Ok(DatabaseContents::RivalCluster) => {
+                    // That cluster has its own CAs, so discard the CAs that were generated here.
+                    durable::remove_dir_all(&self.data.tls())?;
+                    durable::remove_file(&self.data.token())?;
+                    log_fixes(&self.data.prepare()?);
+                    proposed_id = None;
+                    continue;
+                }
                 Ok(DatabaseContents::Nothing) => {
                     create().await?;
-                    match self.create_cluster(&database).await? {
-                        CreateOutcome::Created => {
+                    proposed_id = Some(id);
+                    match self.create_cluster(&database, id).await? {
+                        Ok(true) => {
                             tracing::info!(
                                 event = "database-begun",
                                 "the shared database was empty; bootstrapped a new cluster in it"
                             );
+                            proposed_id = None;
                             continue;
                         }
-                        CreateOutcome::LostRace => {
-                            // Another server has just created the cluster with its own CAs, so discard the CAs
-                            // generated here.
-                            durable::remove_dir_all(&self.data.tls())?;
-                            durable::remove_file(&self.data.token())?;
-                            log_fixes(&self.data.prepare()?);
-                            continue;
-                        }
-                        CreateOutcome::Failed(failure) => failure.into(),
+                        Ok(false) => continue,
+                        Err(failure) => failure.into(),
                     }
                 }
                 Err(failure) => failure,
@@ -146,15 +147,19 @@ impl FirstStart<'_> {
     }
 
     /// Fetches a local copy of the database, and reads the sealed CAs from it. `unsealed_at` holds the last journal
-    /// position at which there were no sealed CAs, so that an unchanged database is not downloaded again.
+    /// position at which there were no sealed CAs, so that an unchanged database is not downloaded again. `proposed_id`
+    /// is the ID of a cluster that this server may or may not have created.
     async fn fetch_seals(
         &self,
         database: &DatabaseHandle,
+        proposed_id: Option<u64>,
         unsealed_at: &mut Option<JournalPosition>,
     ) -> Result<DatabaseContents, SharedAccessError> {
-        if cluster_id_in(database).await?.is_none() {
-            return Ok(DatabaseContents::Nothing);
+        let Some(found_id) = cluster_id_in(database).await? else { return Ok(DatabaseContents::Nothing) };
+        if proposed_id.is_some_and(|id| id != found_id) {
+            return Ok(DatabaseContents::RivalCluster);
         }
+
         let newest = Some(database.clone().tables().newest().await?);
         if newest == *unsealed_at {
             return Err(SharedAccessError::NoSeal);
@@ -197,9 +202,13 @@ impl FirstStart<'_> {
         Err(SharedAccessError::WrongToken.into())
     }
 
-    /// Tries to create the cluster in the database with this server's CAs.
-    async fn create_cluster(&self, database: &DatabaseHandle) -> Result<CreateOutcome, AppError> {
-        let id = random_bytes::<8>().map(u64::from_be_bytes).map_err(system_error("get random numbers"))?;
+    /// Tries to create the cluster in the database with this server's CAs. The inner result is the database's response,
+    /// which is false if the database was no longer empty.
+    async fn create_cluster(
+        &self,
+        database: &DatabaseHandle,
+        id: u64,
+    ) -> Result<Result<bool, DatabaseError>, AppError> {
         let data = self.data.clone();
         let record = blocking(move || {
             let bundle = CaBundle::load(&data)?;
@@ -210,11 +219,6 @@ impl FirstStart<'_> {
             Ok::<_, PkiError>((format!("{BOOTSTRAP_KEY_PREFIX}{}", record.seal.id()), record.encode()?))
         });
         let (key, value) = record.await??;
-        let created = local_copy::bootstrap(&mut *database.clone().tables(), id, &[(key.into_bytes(), value)]).await;
-        Ok(match created {
-            Ok(true) => CreateOutcome::Created,
-            Ok(false) => CreateOutcome::LostRace,
-            Err(failure) => CreateOutcome::Failed(failure),
-        })
+        Ok(local_copy::bootstrap(&mut *database.clone().tables(), id, &[(key.into_bytes(), value)]).await)
     }
 }
