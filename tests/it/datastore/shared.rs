@@ -399,6 +399,16 @@ fn a_server_keeps_to_its_number_of_connections(kind: Kind) {
     node.stop();
 }
 
+/// Empties a PostgreSQL database, and makes every attempt to create a cluster fail until the trigger is dropped.
+fn empty_and_refuse_writes(database: &Database) {
+    database.execute(
+        "cluster",
+        "TRUNCATE quorate_journal, quorate_image, quorate_server;
+         CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE read_only_sql_transaction; END';
+         CREATE TRIGGER refuse BEFORE INSERT ON quorate_journal EXECUTE FUNCTION refuse()",
+    );
+}
+
 /// The first server has generated CAs of its own by the time that its write fails.
 #[test]
 fn server_that_failed_to_create_the_cluster_joins_its_rival() {
@@ -406,12 +416,7 @@ fn server_that_failed_to_create_the_cluster_joins_its_rival() {
     let [mut earlier, mut loser, mut winner] = ["n0", "n1", "n2"].map(|name| server(&database, name, TOKEN));
     earlier.start_ready();
     earlier.stop();
-    database.execute(
-        "cluster",
-        "TRUNCATE quorate_journal, quorate_image, quorate_server;
-         CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE read_only_sql_transaction; END';
-         CREATE TRIGGER refuse BEFORE INSERT ON quorate_journal EXECUTE FUNCTION refuse()",
-    );
+    empty_and_refuse_writes(&database);
 
     loser.start();
     loser.wait_event("database-waiting", &[]);
@@ -426,6 +431,40 @@ fn server_that_failed_to_create_the_cluster_joins_its_rival() {
     assert!(winner.has_event("database-begun") && !loser.has_event("database-begun"));
     winner.access().put_value("from", "winner").unwrap();
     assert_eq!(loser.etcdctl(&["get", "from", "--print-value-only"]), "winner\n");
+}
+
+/// The CAs may have clients, and the token may be the only key to encrypted backups.
+#[test]
+fn server_that_failed_to_create_the_cluster_keeps_its_existing_cas() {
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let mut loser = server(&database, "n1", TOKEN).arg("--new-cluster");
+    let mut winner = server(&database, "n2", TOKEN);
+    loser.start_ready();
+    loser.stop();
+    let files = ["tls/etcd/server-ca.key", "token"].map(|name| loser.server_dir().join(name));
+    let read_files = || files.each_ref().map(|path| std::fs::read(path).ok());
+    let before = read_files();
+
+    // This leaves the files that an operator would put back on a new machine.
+    crate::kit::delete_dir(loser.server_dir().join("db"));
+    for entry in std::fs::read_dir(loser.server_dir()).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "json") {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
+    empty_and_refuse_writes(&database);
+
+    loser.start();
+    loser.wait_event("database-waiting", &[]);
+    loser.signal(Signal::SIGSTOP);
+    database.execute("cluster", "DROP TRIGGER refuse ON quorate_journal");
+    winner.start_ready();
+    loser.signal(Signal::SIGCONT);
+
+    assert!(!loser.wait_end().success());
+    assert!(loser.log_since_start().contains(ErrorCode::CaForeign.name()), "{}", loser.log_since_start());
+    assert!(read_files() == before);
 }
 
 /// PgBouncer gives each transaction another connection, where statements of before are unknown.

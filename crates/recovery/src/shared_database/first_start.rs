@@ -105,6 +105,10 @@ impl FirstStart<'_> {
         let id = random_bytes::<8>().map(u64::from_be_bytes).map_err(system_error("get random numbers"))?;
         let mut proposed_id = None;
 
+        // CAs that already exist may have clients, and an existing token may be the only key to encrypted backups.
+        let had_cas = self.data.certificate("server-ca").key.exists();
+        let had_token = self.data.token().exists();
+
         loop {
             let failure = match self.fetch_seals(&database, proposed_id, &mut unsealed_at).await {
                 Ok(DatabaseContents::Seals(seals)) => {
@@ -113,9 +117,13 @@ impl FirstStart<'_> {
                     return installed.inspect_err(|_| discard_copy(self.data, &database));
                 }
                 Ok(DatabaseContents::RivalCluster) => {
-                    // That cluster has its own CAs, so discard the CAs that were generated here.
-                    durable::remove_dir_all(&self.data.tls())?;
-                    durable::remove_file(&self.data.token())?;
+                    // That cluster has its own CAs, so discard what this start has generated.
+                    if !had_cas {
+                        durable::remove_dir_all(&self.data.tls())?;
+                    }
+                    if !had_token {
+                        durable::remove_file(&self.data.token())?;
+                    }
                     log_fixes(&self.data.prepare()?);
                     proposed_id = None;
                     continue;
