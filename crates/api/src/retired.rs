@@ -20,6 +20,10 @@ pub struct RetiredData {
     /// True if an operator has discarded those writes with an undo.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_undone: bool,
+    /// True if this data is from a cluster whose members differed, and nothing has shown which side was right. An undo
+    /// of all servers refuses such data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_disputed: bool,
     /// Why the data was replaced, or `None` if an earlier version of quorate retired it.
     #[serde(default)]
     pub reason: Option<RetiredReason>,

@@ -47,7 +47,7 @@ enum RestoreActionError {
     NoSnapshot(String),
     #[error("several servers have different snapshots that are named {0}")]
     SharedName(String),
-    #[error("no reachable server has the data from before this restore")]
+    #[error("no reachable server has data from before this restore that an undo can use")]
     NoPreviousData,
 }
 

@@ -160,7 +160,7 @@ impl RestoreConfirmation<'_> {
                         @if plan.dropped.keys > 0 { li id="leases" { "All leases are deleted, together with their keys. To keep them, run " code { "quorate restore" } " with " code { "--keep-leases" } " instead." } }
                         li { "The servers prepare the new data in the background. Clients are then interrupted for a few seconds." }
                         li { "Watches end with the error " code { "compacted" } ", so clients list their keys again." }
-                        li { "The current data is kept, so you can undo this." }
+                        @if !plan.ends_split { li { "The current data is kept, so you can undo this." } }
                         @if let RestoreSubject::Snapshot(name) | RestoreSubject::Moment { name, .. } = &self.inputs.subject {
                             li { "If only some keys were deleted or overwritten, " a id="instead" href=(link("keys", "source", name)) { "copy those keys back instead" } ". That keeps all other writes." }
                         }

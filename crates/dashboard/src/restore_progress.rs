@@ -74,8 +74,15 @@ pub fn render_restored(status: &ServerStatus, subject: &RestoreSubject, plan: &R
         @if let (RestoreSubject::Snapshot(_) | RestoreSubject::Moment { .. }, Some(operation)) = (subject, &plan.operation) {
             section.stack id="undo" {
                 h2 { "Undo" }
-                p { "You can return to the previous data now, or later from the Overview or Snapshots page." }
-                p { a.button href=(link("restore", "undo", operation)) { "Undo the restore…" } }
+                @if plan.ends_split {
+                    p {
+                        "The members differed in their data, so an undo would have to choose a side. To go back, run "
+                        code.nowrap { "quorate status --verbose" } " on a server that had the correct data."
+                    }
+                } @else {
+                    p { "You can return to the previous data now, or later from the Overview or Snapshots page." }
+                    p { a.button href=(link("restore", "undo", operation)) { "Undo the restore…" } }
+                }
             }
         }
     }

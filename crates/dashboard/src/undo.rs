@@ -118,6 +118,7 @@ mod tests {
     fn plain_undo_is_only_offered_for_the_last_recovery() {
         let old = |reason| RetiredData {
             is_undone: false,
+            is_disputed: false,
             path: "etcd-old-1".into(),
             second: 1,
             bytes: 0,

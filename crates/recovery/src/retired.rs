@@ -204,6 +204,12 @@ pub fn list(data: &DataDir) -> Vec<RetiredData> {
         aside.is_undone = aside.reason == Some(RetiredReason::Undo) || records_of(data, aside).is_some_and(is_undone);
     }
 
+    let agreement = agreement_file::load(data);
+    for aside in &mut found {
+        let is_disputed = |old: ClusterRecord| !agreement.disputed_members(&old.cluster_id).is_empty();
+        aside.is_disputed = record_of(data, aside).is_some_and(is_disputed);
+    }
+
     // An undo can only rename within one directory. Retired data in another directory has to be restored from its
     // database instead.
     let swapped = RecoveryDirs::of(data).ok().flatten();
@@ -222,11 +228,16 @@ pub fn list(data: &DataDir) -> Vec<RetiredData> {
     found
 }
 
-/// Returns the cluster record of the data in use, and the record of `old`.
-fn records_of(data: &DataDir, old: &RetiredData) -> Option<(ClusterRecord, ClusterRecord)> {
+/// Returns the cluster record that was retired with `old`.
+fn record_of(data: &DataDir, old: &RetiredData) -> Option<ClusterRecord> {
     let (dir, _) = retired_dirs(data).into_iter().find(|(_, path)| old.path.parent() == Some(path))?;
     let (_, held) = retired_dir(&dir, old.path.file_name()?)?;
-    Some((record_file::load(data).ok()??, read_record(&held).ok()??))
+    read_record(&held).ok()?
+}
+
+/// Returns the cluster record of the data in use, and the record of `old`.
+fn records_of(data: &DataDir, old: &RetiredData) -> Option<(ClusterRecord, ClusterRecord)> {
+    Some((record_file::load(data).ok()??, record_of(data, old)?))
 }
 
 /// Returns the revision of `old` after which the data in use lacks its writes, if that is known.
@@ -307,6 +318,7 @@ fn list_in_dir(dir: &DirHandle, path: &Path) -> Vec<RetiredData> {
             bytes: held.size(),
             missing: missing_writes(&held),
             is_undone: false,
+            is_disputed: false,
             reason,
             operation,
             revision,

@@ -204,8 +204,11 @@ fn wait_and_report(
     what: &str,
 ) -> Result<AppExitCode, AppError> {
     let sharing = awaited.sharing.clone();
-    let ends_split = awaited.ends_split;
+    let planned_end_of_split = awaited.ends_split;
     let status = driver::wait(target, awaited)?;
+    // A resumed restore has no plan.
+    let ends_split = planned_end_of_split || status.old_data.first().is_some_and(|old| old.is_disputed);
+
     if let Some(warning) = timeline_record::wait_for_upload(target, &status) {
         let mut text = PlanText::default();
         text.note(&warning);

@@ -61,7 +61,7 @@ enum RestoreNotCompleted {
     Cancelled,
     /// The signal arrived after the servers had begun to stop etcd.
     #[error("it is too late to cancel the restore, so the servers are continuing it")]
-    TooLate { undo: String },
+    TooLate { way_back: String },
     #[error("the servers have neither committed nor rolled back the restore after {} min", .0.as_secs() / 60)]
     Undecided(Duration),
     #[error("the snapshot was restored, but some servers are not voting members yet and have made no progress for {} min", .0.as_secs() / 60)]
@@ -78,7 +78,7 @@ diagnostic! { RestoreNotCompleted {
     Self::ServerSilent => OutcomeUnknown(advise("check the server", AdvisedAction::service(ServiceVerb::Status))),
     Self::ServersLost(_) => JoinTimeout(advise("do not repeat the restore. Check the cluster", AdvisedAction::quorate(["status"]))),
     Self::Undecided(_) => OperationUndecided("find out which servers are missing, then check their logs: quorate status"),
-    Self::TooLate { undo } => OperationUndecided("to return all servers to the previous data: {undo}"),
+    Self::TooLate { way_back } => OperationUndecided("{way_back}"),
     Self::Incomplete(_) => JoinTimeout("find out which servers are missing, then check their logs: quorate status"),
 }}
 
@@ -123,9 +123,15 @@ fn start_cancellable_restore(
 
     let undo =
         invocation.command(&format!("etcd snapshot-restore --undo {}", plan.operation.as_deref().unwrap_or_default()));
-    interrupt::set_message(&format!("the restore continues in the background; to return to the previous data: {undo}"));
+    let way_back = if plan.ends_split {
+        format!("the members differed in their data, so it can only be undone until it is committed: {undo}")
+    } else {
+        format!("to return all servers to the previous data: {undo}")
+    };
+
+    interrupt::set_message(&format!("the restore continues in the background; {way_back}"));
     interrupt::forget_job();
-    if job.is_cancelled() { Err(RestoreNotCompleted::TooLate { undo }.into()) } else { Ok(plan) }
+    if job.is_cancelled() { Err(RestoreNotCompleted::TooLate { way_back }.into()) } else { Ok(plan) }
 }
 
 /// Requests that the server take over an undecided restore as its coordinator, and propose `decision`.
@@ -167,8 +173,8 @@ fn unknown_size_timeout() -> Duration {
 }
 
 /// Takes the place of the undo command after a restore has ended a split.
-pub(in crate::cli) const WAY_BACK_AFTER_SPLIT: &str = "To go back, write the etcd-old-… directory of a server on the \
-    right side to a file with `quorate etcd-snapshot export DIRECTORY FILE`, and restore that file.";
+pub(in crate::cli) const WAY_BACK_AFTER_SPLIT: &str = "To go back, write the etcd-old-… directory of a server that \
+    had the correct data to a file with `quorate etcd-snapshot export DIRECTORY FILE`, and restore that file.";
 
 /// A restore that has begun, and the servers that should end up with its data.
 pub(in crate::cli) struct AwaitedRestore {

@@ -36,6 +36,11 @@ pub(super) fn add(rows: &mut StatusRows, status: &ServerStatus) {
             format!(". It has {writes} that its replacement did NOT have, so it is never deleted automatically.")
         });
         rows.row("", format!("{name}: {size}{revision}, {why} ({age}){}", missing.unwrap_or_default()));
+        if old.is_disputed {
+            rows.row("", "It may be wrong, because the members differed. To use it, export it, and restore the file:");
+            let export = format!("quorate etcd-snapshot export {} FILE", shell::quote_path(&old.path));
+            rows.command(&escape_control(&with_given_flags(&export)));
+        }
         if let Some(command) = return_command(old, status) {
             rows.command(&escape_control(&with_given_flags(&command)));
         }
@@ -60,6 +65,9 @@ pub(super) fn add(rows: &mut StatusRows, status: &ServerStatus) {
 /// Returns the command that returns to an old data directory, if there is such a command.
 fn return_command(old: &RetiredData, status: &ServerStatus) -> Option<String> {
     if status.problems.iter().any(|problem| problem.code == ErrorCode::OperationUndecided) {
+        return None;
+    }
+    if old.is_disputed {
         return None;
     }
     if let Some(operation) = &old.operation {

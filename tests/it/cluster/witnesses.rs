@@ -221,9 +221,8 @@ fn preview_in_dashboard(node: &Node, snapshot: &str) -> Ran {
     Ran::of(&curl.args(["http://localhost/v1/keys/copy-back", "-d", &request.to_string()]).output().unwrap())
 }
 
-/// A restore ends a split without showing which side was wrong, so no later command may choose a side silently.
-#[test]
-fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
+/// Returns three servers of which node2 has copied the damaged data of node3, and the name of an earlier snapshot.
+pub fn cluster_with_a_split() -> (Cluster, String) {
     let mut cluster = three_servers("", &[]);
     put(&cluster[0], "/app/password", GOOD);
     let before = save(&cluster[0], "before");
@@ -234,6 +233,13 @@ fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
     crate::kit::delete_dir(cluster[1].etcd_dir());
     cluster[1].start();
     cluster.all(|node| node.hint(ErrorCode::CopiesDiffer, "members-differ"));
+    (cluster, before)
+}
+
+/// A restore ends a split without showing which side was wrong, so no later command may choose a side silently.
+#[test]
+fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
+    let (mut cluster, before) = cluster_with_a_split();
 
     let wrong = &cluster[2];
     let damaged = save(wrong, "damaged");
@@ -261,6 +267,14 @@ fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
     cluster[0].quorate(&["restore", "damaged", "--dry-run"]).fails(ErrorCode::CopiesDiffer, &[]);
     plan(&[&moment]).fails(ErrorCode::CopiesDiffer, &[]);
     cluster.all(|node| node.quorate(&["restore", "--undo", "--yes"]).fails(ErrorCode::CopiesDiffer, &["export"]));
+    eventually("the disputed data", || (wrong.status_json()["old_data"][0]["is_disputed"] == true).then_some(()));
+    let status = wrong.quorate(&["status", "--verbose"]);
+    assert!(status.out.contains("etcd-snapshot export") && !status.out.contains("--undo"), "{status:#?}");
+    let mut curl = std::process::Command::new("curl");
+    curl.args(["-s", "--noproxy", "*", "--unix-socket"]).arg(wrong.server_dir().join("quorate.sock"));
+    let offered = Ran::of(&curl.arg("http://localhost/v1/restore/undoable").output().unwrap());
+    assert_eq!(offered.out.trim(), "[]");
+
     let mut entries = std::fs::read_dir(wrong.server_dir().join("db")).unwrap().map(|entry| entry.unwrap().path());
     let retired = entries.find(|path| path.to_string_lossy().contains("etcd-old-")).unwrap().display().to_string();
     let copied = wrong.dir.path().join(&damaged).display().to_string();

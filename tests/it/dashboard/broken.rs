@@ -5,6 +5,8 @@ use std::fs;
 use quorate_base::error::ErrorCode;
 
 use super::{Pages, confirm_restore, has_no_barrier};
+use crate::cluster::join::wait_for_voters;
+use crate::cluster::witnesses::cluster_with_a_split;
 use crate::datastore::shared;
 use crate::kit::browser::Browser;
 use crate::kit::database::{Database, Kind};
@@ -242,4 +244,22 @@ fn shared_database_is_undone_from_any_server_and_its_outage_is_readable() {
     let faults = browser.layout_faults(1280).join("\n");
     assert!(faults.contains("px wide") && faults.contains("overlaps"), "{faults}");
     node.stop();
+}
+
+/// The servers refuse that undo, because it would have to choose a side.
+#[test]
+fn restore_that_ends_a_split_offers_no_undo() {
+    let Some(browser) = Browser::start() else { return };
+    let (cluster, snapshot) = cluster_with_a_split();
+    cluster.all(|node| wait_for_voters(node, 3));
+    let pages = Pages::open(&cluster[0], &browser);
+
+    browser.open(&format!("{}restore?name={snapshot}", pages.address));
+    browser.wait("#confirmation", "");
+    let plan = browser.wait("body", "An undo will be refused");
+    assert!(!plan.contains("you can undo"), "{plan}");
+
+    confirm_restore(&browser);
+    browser.wait("#undo", "quorate status --verbose");
+    assert_eq!(browser.text("#undo a"), None);
 }

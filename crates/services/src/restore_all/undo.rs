@@ -47,7 +47,7 @@ pub(super) async fn find_committed(service: &RestoreService, operation: &str) ->
     Ok(record)
 }
 
-/// Lists the committed restores whose previous data is on this server, newest first.
+/// Lists the committed restores whose previous data is on this server and is not disputed, newest first.
 ///
 /// # Errors
 ///
@@ -57,6 +57,9 @@ pub async fn undoable(service: &RestoreService) -> Result<Vec<UndoableRestore>, 
     blocking(move || {
         let mut restores = Vec::new();
         for (index, old) in retired::list(&data).into_iter().enumerate() {
+            if old.is_disputed {
+                continue;
+            }
             let Some(operation) = old.operation else { continue };
             let record = VoteRecord::find(&data, &operation)?;
             let Some(record) = record.filter(|record| record.voter.decided == Some(RestoreDecision::Commit)) else {
