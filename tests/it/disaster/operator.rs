@@ -171,7 +171,7 @@ impl World {
         // The operator can do nothing about a server that is away, or about a bucket that is down.
         problems.iter().all(|problem| match problem.code {
             ErrorCode::NoFailureTolerated => !self.with_disk(&[Disk::Away]).is_empty(),
-            ErrorCode::UploadsFailing | ErrorCode::ArchiveBehind => self.is_bucket_down,
+            ErrorCode::UploadsFailing | ErrorCode::ArchiveBehind | ErrorCode::ArchiveNotPruned => self.is_bucket_down,
             _ => false,
         })
     }
@@ -231,6 +231,16 @@ impl World {
                 world.start_all(nodes);
                 // A server whose reset has left it with damaged data only serves again after the operator's undo.
                 if let Some(down) = nodes.iter().copied().find(|node| !world.cluster[*node].is_serving()) {
+                    // If the other servers have accepted a write first, that server does not even start etcd.
+                    let keeps_others =
+                        |action: &AdvisedAction| action.condition == Some(ActionCondition::KeepOtherSide);
+                    if let Some(waiting) = world.cluster[down].status().report()
+                        && waiting.actions.iter().any(keeps_others)
+                    {
+                        world.cluster.keep_side(down, &waiting.actions, ActionCondition::KeepOtherSide);
+                        return None;
+                    }
+
                     let is_conflict = |problem: &HealthProblem| problem.code == ErrorCode::ClusterConflict;
                     if problems(&world.cluster[down])?.iter().any(is_conflict) {
                         world.attend_to(down);
