@@ -221,6 +221,11 @@ pub(super) fn wrap_text(text: &str, indent: usize, width: usize) -> String {
     lines.join(&format!("\n{:indent$}", ""))
 }
 
+/// Makes a next step safe to print on a terminal, but keeps its line breaks.
+pub(in crate::cli) fn escape_advice(advice: &str) -> String {
+    advice.lines().map(escape_control).collect::<Vec<_>>().join("\n")
+}
+
 /// Like [`format_advice`], with the label `next:`.
 pub(super) fn format_next_step(next: &str, indent: usize) -> String {
     format_advice(&format!("next: {next}"), indent)
@@ -235,8 +240,7 @@ pub(super) fn format_advice(advice: &str, indent: usize) -> String {
             let _ = writeln!(lines, "{:indent$}{line}", "");
         }
     };
-    // Some advice already spans several lines.
-    let advice = for_this_host(advice).lines().map(escape_control).collect::<Vec<_>>().join("\n");
+    let advice = escape_advice(&for_this_host(advice));
     let mut text = String::new();
     for part in split_next_step(&advice) {
         match part {

@@ -81,7 +81,7 @@ impl Diagnostic for EtcdNotStarted {
 
     fn next_step(&self) -> Option<String> {
         let next = self.0.next.as_deref().unwrap_or("check the log: journalctl -u quorate-server -e");
-        Some(verbatim(&escape_control(next)))
+        Some(verbatim(&output::escape_advice(next)))
     }
 
     fn actions(&self) -> Vec<AdvisedAction> {

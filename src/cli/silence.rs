@@ -50,7 +50,7 @@ impl SilenceTimer {
         }
         let message = escape_control(&report.message);
         let seconds = self.limit.saturating_sub(silence).as_secs();
-        let next = report.next.as_ref().map_or_default(|next| format!("  next: {}\n", escape_control(next)));
+        let next = report.next.as_ref().map_or_default(|next| format!("  next: {}\n", output::escape_advice(next)));
         Some(format!(
             "{message}\n{next}waiting up to {seconds} s more for a restart; the servers continue if you press Ctrl-C\n"
         ))
