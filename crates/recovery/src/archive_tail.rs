@@ -1,6 +1,10 @@
 //! Archives the end of a timeline whose data a reset or an undo continues. Otherwise, the last writes before a crash
 //! would be in the data, but missing from its history.
 //!
+//! A reset keeps log entries that the previous cluster may never have committed. If that cluster continues instead, it
+//! puts other writes at their revisions. They are therefore only archived once the guard of the first start has let the
+//! reset server pass, and never if the operator has forced a second cluster.
+//!
 //! A failure is only logged, because the archive must never prevent a recovery. Commands then report the gap.
 
 use std::fs::File;
@@ -21,7 +25,11 @@ use quorate_plan::history::record::RecordReason;
 use quorate_snapshot::archive::store::LocalArchive;
 use quorate_snapshot::archive::tail::{self, MAX_TAIL_BYTES};
 use quorate_snapshot::catalog::served;
+use quorate_snapshot::share;
 use quorate_sql::datastore;
+
+use crate::journal::RecoveryJournal;
+use crate::unserved;
 
 /// Checks whether this server has been another member of the same cluster since `mark`.
 fn has_rejoined(data: &DataDir, mark: &DoubtMark) -> bool {
@@ -48,18 +56,54 @@ async fn store(
 
     let local = LocalArchive(config.snapshot.place(data));
     let node = config.node_name.clone();
-    let stored = blocking(move || tail::complete_timeline(&local, &node, &end, read)).await;
-    if let Err(failure) = stored.unwrap_or_else(|panicked| Err(panicked.into())) {
+    let stored = blocking(move || {
+        // A server's start may be waiting for this.
+        share::check_writes(&local.0)?;
+        tail::complete_timeline(&local, &node, &end, read)
+    });
+    if let Err(failure) = stored.await.unwrap_or_else(|panicked| Err(panicked.into())) {
         log_failure!(warn, failure.to_report(), "cannot archive the last writes of the previous timeline");
     }
 }
 
-/// Archives the revisions that the reset which has just been committed has kept. No etcd may be running on the data.
-pub(crate) async fn after_reset(config: &Config, data: &DataDir) {
-    let origin = served::load(data).origin.filter(|origin| origin.reason == RecordReason::Reset);
-    if let Some(end) = origin.and_then(|origin| origin.parent) {
-        let in_use = data.clone();
-        store(config, data, end, move |after| Ok(datastore::records_after(&in_use, after, MAX_TAIL_BYTES)?)).await;
+/// Returns the point of the previous timeline from which a reset has built the data in use.
+fn reset_point(data: &DataDir) -> Option<ArchivePoint> {
+    let cluster_id = record_file::load(data).ok()??.cluster_id;
+    let served = served::load(data);
+
+    // An operation that was rolled back has replaced `origin` with its own.
+    let mut origins = served.origin.into_iter().chain(served.unserved);
+    let origin = origins.find(|origin| origin.cluster_id.as_ref() == Some(&cluster_id))?;
+    if origin.reason == RecordReason::Reset { origin.parent } else { None }
+}
+
+/// Archives the revisions up to `end` from the data in use. No etcd may be running on that data.
+async fn store_from_data_in_use(config: &Config, data: &DataDir, end: ArchivePoint) {
+    let in_use = data.clone();
+    store(config, data, end, move |after| Ok(datastore::records_after(&in_use, after, MAX_TAIL_BYTES)?)).await;
+}
+
+/// Archives the revisions that a reset has kept, unless that has to wait for [`before_first_start`]. The reset in
+/// `journal` has just been committed. `kept_uncommitted` is true if it has kept entries that were not known to be
+/// committed.
+pub(crate) async fn after_reset(config: &Config, data: &DataDir, journal: &RecoveryJournal, kept_uncommitted: bool) {
+    let Some(end) = reset_point(data) else { return };
+
+    // After an earlier reset whose data was never served, it is no longer known which entries were committed.
+    let previous = journal.before.as_ref().filter(|before| before.cluster_id == end.timeline.cluster_id);
+    let is_settled = previous.is_some_and(|previous| previous.member_count() == 1 || !kept_uncommitted);
+    if is_settled {
+        store_from_data_in_use(config, data, end).await;
+    }
+}
+
+/// Archives the revisions that a reset has kept, if etcd is about to run on its data for the first time.
+pub async fn before_first_start(config: &Config, data: &DataDir) {
+    let Some(end) = reset_point(data) else { return };
+
+    let in_use = data.clone();
+    if blocking(move || unserved::load(&in_use).is_some()).await.unwrap_or(false) {
+        store_from_data_in_use(config, data, end).await;
     }
 }
 

@@ -322,7 +322,8 @@ impl RecoveryOperation<'_> {
         let copy = work.through(REPLAY_DIR).join(DataDir::MEMBER_NAME);
         let mut progress = self.control.step_reporter("copying the current data");
         let kept = blocking(move || replay::copy(&member, &copy, &mut progress)).await??;
-        if kept.uncertain > 0 {
+        report.kept_uncommitted = kept.uncertain > 0;
+        if report.kept_uncommitted {
             report.notes.push(replay::KEPT_WRITES_NOTE.to_owned());
         }
 

@@ -19,7 +19,7 @@ fn put_and_delete(node: &Node, value: &str) {
     node.etcdctl(&["del", "key"]);
 }
 
-fn crash(node: &mut Node) {
+pub fn crash(node: &mut Node) {
     let etcd = node.child_pid().unwrap();
     node.kill_launcher();
     let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(etcd), Signal::SIGKILL);

@@ -2,7 +2,7 @@
 
 pub mod agreement;
 mod early_start;
-mod gaps;
+pub mod gaps;
 mod handover;
 mod if_new;
 mod input;
