@@ -49,6 +49,10 @@ impl World {
                 }
             }
             "backup" => {
+                // A snapshot only closes a gap if it is taken while the server is recording the new timeline.
+                if self.may_have_gap {
+                    wait_restorable(&self.cluster[0]);
+                }
                 self.backed_up = self.ledger.next_write();
                 eventually("a backup", || (self.cluster[0].quorate(&["backup"]).code == Some(0)).then_some(()));
                 self.may_have_gap = false;
