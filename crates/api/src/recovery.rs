@@ -198,9 +198,9 @@ pub struct RecoveryReport {
     pub loss: Option<RestoreLoss>,
     /// In a plan, the prefixes of those changes, if the archive has them.
     pub discards: Option<DiscardedChanges>,
-    /// True if a reset has kept log entries that this member had not seen committed.
+    /// In a reset, the last revision that the member had applied, without the rest of its log.
     #[serde(skip)]
-    pub kept_uncommitted: bool,
+    pub applied_revision: Option<i64>,
     /// The path to which the previous data was moved, or `None` if there was no data.
     pub old: Option<PathBuf>,
     /// The safety snapshot of the previous data.

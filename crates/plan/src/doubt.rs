@@ -109,7 +109,8 @@ impl DoubtMark {
 
     #[must_use]
     pub fn covers_segment(&self, name: &SegmentName) -> bool {
-        (name.writer == self.node || self.former_nodes.contains(&name.writer)) && self.is_in_period(name)
+        let node = name.node();
+        (node == self.node || self.former_nodes.iter().any(|former| former == node)) && self.is_in_period(name)
     }
 }
 

@@ -1,15 +1,16 @@
 //! Archives the end of a timeline whose data a reset or an undo continues. Otherwise, the last writes before a crash
 //! would be in the data, but missing from its history.
 //!
-//! A reset keeps log entries that the previous cluster may never have committed. If that cluster continues instead, it
-//! puts other writes at their revisions. They are therefore only archived once the guard of the first start has let the
-//! reset server pass, and never if the operator has forced a second cluster.
+//! If the previous cluster had other members, a reset may keep log entries that the cluster never committed, and the
+//! cluster may continue with other writes at their revisions. The entries that the member had not applied therefore go
+//! into a provisional segment.
 //!
 //! A failure is only logged, because the archive must never prevent a recovery. Commands then report the gap.
 
 use std::fs::File;
 use std::path::Path;
 
+use quorate_api::recovery::RecoveryReport;
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::PathContext as _;
 use quorate_base::error::AppError;
@@ -18,6 +19,7 @@ use quorate_base::log_failure;
 use quorate_boltdb::recent::RecentRecords;
 use quorate_config::Config;
 use quorate_etcd::cluster::{agreement_file, record_file};
+use quorate_plan::archive::name::provisional_writer;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::cluster_record::MemberIdentity;
 use quorate_plan::doubt::DoubtMark;
@@ -29,7 +31,6 @@ use quorate_snapshot::share;
 use quorate_sql::datastore;
 
 use crate::journal::RecoveryJournal;
-use crate::unserved;
 
 /// Checks whether this server has been another member of the same cluster since `mark`.
 fn has_rejoined(data: &DataDir, mark: &DoubtMark) -> bool {
@@ -43,6 +44,7 @@ async fn store(
     config: &Config,
     data: &DataDir,
     end: ArchivePoint,
+    writer: String,
     read: impl Fn(i64) -> Result<RecentRecords, AppError> + Send + 'static,
 ) {
     if !config.snapshot.archive.is_on {
@@ -55,55 +57,37 @@ async fn store(
     }
 
     let local = LocalArchive(config.snapshot.place(data));
-    let node = config.node_name.clone();
     let stored = blocking(move || {
-        // A server's start may be waiting for this.
+        // A frozen snapshot directory must not hold up the recovery.
         share::check_writes(&local.0)?;
-        tail::complete_timeline(&local, &node, &end, read)
+        tail::complete_timeline(&local, &writer, &end, read)
     });
     if let Err(failure) = stored.await.unwrap_or_else(|panicked| Err(panicked.into())) {
         log_failure!(warn, failure.to_report(), "cannot archive the last writes of the previous timeline");
     }
 }
 
-/// Returns the point of the previous timeline from which a reset has built the data in use.
-fn reset_point(data: &DataDir) -> Option<ArchivePoint> {
-    let cluster_id = record_file::load(data).ok()??.cluster_id;
-    let served = served::load(data);
+/// Archives the revisions that the reset in `journal` has kept. No etcd may be running on the new data.
+pub(crate) async fn after_reset(config: &Config, data: &DataDir, journal: &RecoveryJournal, report: &RecoveryReport) {
+    let origin = served::load(data).origin.filter(|origin| origin.reason == RecordReason::Reset);
+    let Some(kept) = origin.and_then(|origin| origin.parent) else { return };
 
-    // An operation that was rolled back has replaced `origin` with its own.
-    let mut origins = served.origin.into_iter().chain(served.unserved);
-    let origin = origins.find(|origin| origin.cluster_id.as_ref() == Some(&cluster_id))?;
-    if origin.reason == RecordReason::Reset { origin.parent } else { None }
-}
-
-/// Archives the revisions up to `end` from the data in use. No etcd may be running on that data.
-async fn store_from_data_in_use(config: &Config, data: &DataDir, end: ArchivePoint) {
-    let in_use = data.clone();
-    store(config, data, end, move |after| Ok(datastore::records_after(&in_use, after, MAX_TAIL_BYTES)?)).await;
-}
-
-/// Archives the revisions that a reset has kept, unless that has to wait for [`before_first_start`]. The reset in
-/// `journal` has just been committed. `kept_uncommitted` is true if it has kept entries that were not known to be
-/// committed.
-pub(crate) async fn after_reset(config: &Config, data: &DataDir, journal: &RecoveryJournal, kept_uncommitted: bool) {
-    let Some(end) = reset_point(data) else { return };
-
-    // After an earlier reset whose data was never served, it is no longer known which entries were committed.
-    let previous = journal.before.as_ref().filter(|before| before.cluster_id == end.timeline.cluster_id);
-    let is_settled = previous.is_some_and(|previous| previous.member_count() == 1 || !kept_uncommitted);
-    if is_settled {
-        store_from_data_in_use(config, data, end).await;
+    // If the data is from an earlier reset and was never served, that reset has archived it.
+    if journal.before.as_ref().is_none_or(|before| before.cluster_id != kept.timeline.cluster_id) {
+        return;
     }
-}
-
-/// Archives the revisions that a reset has kept, if etcd is about to run on its data for the first time.
-pub async fn before_first_start(config: &Config, data: &DataDir) {
-    let Some(end) = reset_point(data) else { return };
 
     let in_use = data.clone();
-    if blocking(move || unserved::load(&in_use).is_some()).await.unwrap_or(false) {
-        store_from_data_in_use(config, data, end).await;
+    let read = move |after| Ok(datastore::records_after(&in_use, after, MAX_TAIL_BYTES)?);
+    let node = &config.node_name;
+
+    // No other member can overwrite the log of a single member.
+    let applied = report.applied_revision.unwrap_or(0).min(kept.revision);
+    let committed = if report.members_before > 1 { applied } else { kept.revision };
+    store(config, data, ArchivePoint { revision: committed, ..kept.clone() }, node.clone(), read.clone()).await;
+
+    if committed < kept.revision {
+        store(config, data, kept, provisional_writer(node), read).await;
     }
 }
 
@@ -114,5 +98,5 @@ pub async fn before_undo(config: &Config, data: &DataDir, end: ArchivePoint, dat
         let records = |file| RecentRecords::read(&file, after, MAX_TAIL_BYTES).map_err(std::io::Error::other);
         Ok(File::open(&path).and_then(records).on("read", &path)?)
     };
-    store(config, data, end, read).await;
+    store(config, data, end, config.node_name.clone(), read).await;
 }

@@ -323,8 +323,7 @@ impl RecoveryOperation<'_> {
     pub(crate) async fn commit(&self, VerifiedData(mut prepared): VerifiedData) -> Result<RecoveryReport, AppError> {
         swap::commit(self.data, &mut prepared.journal)?;
         if matches!(prepared.journal.kind, OperationKind::Reset | OperationKind::Migration) {
-            let kept_uncommitted = prepared.report.kept_uncommitted;
-            crate::archive_tail::after_reset(self.config, self.data, &prepared.journal, kept_uncommitted).await;
+            crate::archive_tail::after_reset(self.config, self.data, &prepared.journal, &prepared.report).await;
         }
         if prepared.report.pre_restore_snapshot.is_some() {
             offline_snapshot::prune(DataChange::Restore, self.config, self.data).await;

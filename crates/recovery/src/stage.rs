@@ -314,6 +314,9 @@ impl RecoveryOperation<'_> {
         spec: &DataDirSpec,
         report: &mut RecoveryReport,
     ) -> Result<BuiltDataDir, AppError> {
+        let in_use = self.data.clone();
+        report.applied_revision = blocking(move || datastore::last_revision(&in_use)).await?;
+
         let member = self.data.open_member()?.ok_or_else(|| DirError::Missing(self.data.etcd_member()))?;
         if self.data.datastore().is_some_and(|found| !found.is_etcd()) {
             return self.build_from_sqlite(work, spec, member).await;
@@ -322,8 +325,7 @@ impl RecoveryOperation<'_> {
         let copy = work.through(REPLAY_DIR).join(DataDir::MEMBER_NAME);
         let mut progress = self.control.step_reporter("copying the current data");
         let kept = blocking(move || replay::copy(&member, &copy, &mut progress)).await??;
-        report.kept_uncommitted = kept.uncertain > 0;
-        if report.kept_uncommitted {
+        if kept.uncertain > 0 {
             report.notes.push(replay::KEPT_WRITES_NOTE.to_owned());
         }
 

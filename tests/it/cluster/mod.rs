@@ -33,6 +33,7 @@ mod splits;
 mod status;
 mod token;
 mod tolerance;
+mod uncommitted;
 mod upgrade;
 mod upkeep;
 mod waits;

@@ -8,20 +8,17 @@ use quorate_base::error::{ActionCondition, AdvisedAction, ErrorCode};
 
 use super::join::wait_for_voters;
 use super::refused::replace;
-use super::witnesses::lead;
-use crate::archive::{put, value_at, wait_restorable};
 use crate::kit::external::ExternalCluster;
 use crate::kit::s3::{Fault, Store};
 use crate::kit::{self, Cluster, Etcd, Node, Notifications, Ran, TOKEN, delete_dir, eventually};
-use crate::recovery::gaps::crash;
 
 const RESTORE_GOOD: [&str; 2] = ["--cluster-reset", "--cluster-reset-restore-path=good"];
 
-fn get(node: &Node, key: &str) -> String {
+pub(super) fn get(node: &Node, key: &str) -> String {
     node.etcdctl(&["get", key, "--print-value-only"]).trim().to_owned()
 }
 
-fn in_one_line(ran: &Ran) -> String {
+pub(super) fn in_one_line(ran: &Ran) -> String {
     format!("{} {}", ran.out, ran.err).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -31,7 +28,7 @@ fn restore_file(node: &Node, file: &Path) {
 
 /// Waits until all servers are voters of one cluster in which `key` has `value`.
 #[track_caller]
-fn assert_one_cluster(cluster: &mut Cluster, value: &str) {
+pub(super) fn assert_one_cluster(cluster: &mut Cluster, value: &str) {
     let size = cluster.nodes().len();
     cluster.all_mut(Node::wait_ready);
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, size));
@@ -63,7 +60,7 @@ fn conflict_advice(node: &Node) -> Vec<AdvisedAction> {
 }
 
 /// Starts node2 and node3, which get a write, and then node1. Returns the advice with which node1 waits.
-fn start_in_the_wrong_order(cluster: &mut Cluster) -> Vec<AdvisedAction> {
+pub(super) fn start_in_the_wrong_order(cluster: &mut Cluster) -> Vec<AdvisedAction> {
     cluster[1].start();
     cluster[2].start_ready();
     cluster[1].wait_ready();
@@ -149,57 +146,6 @@ fn kept_reset_names_the_command_that_settles_the_bucket() {
     assert_eq!(get(&cluster[1], "late"), "");
     cluster[0].abandon_conflicts(ErrorCode::EtcdWentBack);
     cluster.stop();
-}
-
-/// Returns three stopped servers. node1 has been reset with the value `uncommitted` of `key`, which had no quorum.
-fn reset_with_an_uncommitted_write() -> Cluster {
-    let mut cluster = Cluster::joining(&Etcd::usual(), 3);
-    cluster.start_ready();
-    cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    lead(&cluster, 0);
-    put(&cluster[0], "key", "committed");
-    wait_restorable(&cluster[0]);
-
-    crash(&mut cluster[1]);
-    crash(&mut cluster[2]);
-    let refused = cluster[0].quorate(&["etcdctl", "--", "--command-timeout=1s", "put", "key", "uncommitted"]);
-    assert_ne!(refused.code, Some(0));
-    cluster[0].stop();
-    let reset = cluster[0].run_server_with(&["--cluster-reset", "--verbose"]);
-    reset.succeeds();
-    assert!(in_one_line(&reset).contains("even if its client saw an error"), "{reset:#?}");
-    cluster
-}
-
-/// The previous cluster puts another write at the revision of the uncommitted write.
-#[test]
-fn abandoned_reset_leaves_no_write_in_the_archive_of_the_previous_cluster() {
-    let mut cluster = reset_with_an_uncommitted_write();
-
-    let advice = start_in_the_wrong_order(&mut cluster);
-    cluster.keep_side(0, &advice, ActionCondition::KeepOtherSide);
-    assert_one_cluster(&mut cluster, "committed");
-
-    put(&cluster[0], "later", "1");
-    wait_restorable(&cluster[0]);
-    assert!(!cluster[0].has_event("archive-forked"));
-    cluster[0].wait_healthy();
-    cluster.stop();
-}
-
-#[test]
-fn uncommitted_write_is_archived_once_the_reset_server_starts() {
-    let mut cluster = reset_with_an_uncommitted_write();
-    let record = std::fs::read_to_string(cluster[1].server_dir().join("cluster.json")).unwrap();
-    let record: serde_json::Value = serde_json::from_str(&record).unwrap();
-    let previous = record["cluster_id"].as_str().unwrap();
-
-    let node = &mut cluster[0];
-    node.start_ready();
-    let key: serde_json::Value = serde_json::from_str(&node.etcdctl(&["get", "key", "-w", "json"])).unwrap();
-    let moment = format!("@{}:{previous}-1", key["kvs"][0]["mod_revision"]);
-    assert_eq!(value_at(node, &moment, "key"), "uncommitted");
-    node.stop();
 }
 
 /// node2 and node3 would keep their data, and serve beside node1 as soon as node3 is back.

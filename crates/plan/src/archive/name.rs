@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::snapshot_name::ENCRYPTED_EXTENSION;
 
 const SEGMENT_EXTENSION: &str = ".zst";
+/// Follows the node name in the writer of a provisional segment. A node name has no dot.
+const PROVISIONAL_SUFFIX: &str = ".provisional";
 /// The highest revision in a name, which leaves room for arithmetic.
 const MAX_REVISION: i64 = i64::MAX / 2;
 
@@ -83,11 +85,17 @@ pub struct SegmentName {
     pub first_ms: u64,
     /// When the last revision was received, in Unix milliseconds.
     pub last_ms: u64,
-    /// The node name of the server that wrote the segment.
+    /// The node name of the server that wrote the segment, or the result of [`provisional_writer`].
     pub writer: String,
     /// The file's hash and signature, in URL-safe base64. It is empty until the file is complete.
     pub tag: String,
     pub is_encrypted: bool,
+}
+
+/// Returns the writer of the provisional segments of the server `node`. See [`SegmentName::is_provisional`].
+#[must_use]
+pub fn provisional_writer(node: &str) -> String {
+    format!("{node}{PROVISIONAL_SUFFIX}")
 }
 
 /// Parses a number that has neither a sign nor leading zeros, so that each segment has only one name.
@@ -109,6 +117,19 @@ impl SegmentName {
             tag: String::new(),
             is_encrypted: false,
         }
+    }
+
+    /// Checks whether a reset has taken this segment from the log of one of several members. The timeline's cluster may
+    /// never have committed those writes, so the segment must not be there if that cluster continues.
+    #[must_use]
+    pub fn is_provisional(&self) -> bool {
+        self.writer.ends_with(PROVISIONAL_SUFFIX)
+    }
+
+    /// Returns the node name of the server that wrote the segment.
+    #[must_use]
+    pub fn node(&self) -> &str {
+        self.writer.strip_suffix(PROVISIONAL_SUFFIX).unwrap_or(&self.writer)
     }
 
     /// Returns the path relative to the archive's directory.

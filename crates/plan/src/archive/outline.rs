@@ -25,6 +25,7 @@ pub fn add_to_outline(outline: &mut Vec<StoredSegment>, segment: StoredSegment) 
     let is_continued = |previous: &&mut StoredSegment| {
         let name = &previous.name;
         (&name.timeline, previous.is_local) == (&next.timeline, segment.is_local)
+            && name.is_provisional() == next.is_provisional()
             && (name.first..=name.last + 1).contains(&next.first)
             && name.first_ms / HOUR_MS == next.last_ms / HOUR_MS
             && next.last_ms.saturating_add(CLOCK_TOLERANCE_MS) >= name.last_ms

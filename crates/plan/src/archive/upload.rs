@@ -88,7 +88,9 @@ pub fn missing_files(
         name.last > start && !is_pruned && run.is_none_or(|run| run.first > name.first.max(start + 1))
     };
 
-    let mut segments: Vec<StoredSegment> = local.segments_of(timeline).filter(is_missing).cloned().collect();
+    // If the timeline's cluster has continued, it would take a provisional segment for writes that it has lost.
+    let confirmed = local.segments_of(timeline).filter(|segment| !segment.name.is_provisional());
+    let mut segments: Vec<StoredSegment> = confirmed.filter(is_missing).cloned().collect();
     segments.sort_by_key(|segment| segment.name.last);
     MissingFiles { segments, base, has_older_base }
 }
@@ -180,6 +182,18 @@ mod tests {
 
     use super::*;
     use crate::archive::fixtures::{any_index, any_slow_index, index, is_restorable, ms, timeline};
+    use crate::archive::name::provisional_writer;
+
+    #[test]
+    fn provisional_segment_is_not_uploaded() {
+        let mut local = index(&[1], &[(2, 9), (10, 12), (13, 14)]);
+        local.segments[2].name.writer = provisional_writer("node1");
+        let bucket = index(&[1], &[(2, 9)]);
+        let timeline = &local.bases[0].timeline;
+
+        let missing = missing_outlined(&local, &IndexOutline::of(&local), &bucket, timeline, false, u64::MAX);
+        assert_eq!(missing.segments, local.segments[1..2]);
+    }
 
     #[test]
     fn only_useful_files_are_uploaded() {

@@ -9,6 +9,7 @@ use quorate_boltdb::keyspace::{self, KeyChange};
 use quorate_boltdb::recent::RecentRecords;
 use quorate_plan::archive::index::BaseSnapshot;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
+use quorate_plan::history::record::TimelineRecord;
 
 use crate::archive::reader::ArchiveReader;
 use crate::archive::restore::{ReplayOptions, ReplayProgress};
@@ -148,6 +149,41 @@ impl ArchiveReader {
         later.min_by_key(|base| (base.revision, !base.is_local, base.created_ms)).cloned()
     }
 
+    /// Returns the later bases whose history may have `point`, in the order in which to try them before a replay.
+    fn bases_before_replay(&self, point: &ArchivePoint) -> Vec<BaseSnapshot> {
+        let can_replay = choose_base(self.index(), point).is_some();
+        let mut bases = Vec::new();
+        if !can_replay {
+            bases.extend(self.base_from(point));
+        }
+
+        let Some((reset, kept_revision)) = self.reset_that_kept(point) else { return bases };
+        let start = ArchivePoint { timeline: reset.timeline.clone(), revision: point.revision };
+        let Some(after_reset) = self.base_from(&start) else { return bases };
+
+        let previous = self.catalog.graph.summary(&point.timeline);
+        if previous.last_revision > kept_revision || previous.last_ms > reset.time_ms {
+            // The previous cluster has continued, and may have put other writes at the reset's last revisions.
+            bases.insert(0, after_reset);
+        } else if !can_replay {
+            // Only the server that was reset has all of those revisions in segments.
+            bases.push(after_reset);
+        }
+
+        bases
+    }
+
+    /// Returns the reset in this cluster's past that has kept the revision at `point`, and the last revision it kept.
+    fn reset_that_kept(&self, point: &ArchivePoint) -> Option<(&TimelineRecord, i64)> {
+        let graph = &self.catalog.graph;
+        let own = graph.history(self.catalog.viewer.timeline.as_ref()?);
+        own.past.iter().find_map(|timeline| {
+            let kept = graph.parent(timeline)?;
+            let is_kept = kept.timeline == point.timeline && point.revision <= kept.revision;
+            Some((self.reset_record(timeline).filter(|_| is_kept)?, kept.revision))
+        })
+    }
+
     /// Verifies and opens `base`. Returns `None` if it is damaged. This blocks.
     pub(super) async fn open_base(
         &mut self,
@@ -168,13 +204,14 @@ impl ArchiveReader {
         progress: &mut ReplayProgress<'_>,
     ) -> Result<ArchivedState, AppError> {
         self.catalog.list_around(point).await?;
-        if choose_base(self.index(), point).is_none()
-            && let Some(later) = self.base_from(point)
-            && let Some(open) = self.open_base(&later, options, progress).await?
-            && open.oldest <= point.revision
-        {
-            return Ok(ArchivedState { file: open.file, revision: Some(point.revision) });
+        for later in self.bases_before_replay(point) {
+            if let Some(open) = self.open_base(&later, options, progress).await?
+                && open.oldest <= point.revision
+            {
+                return Ok(ArchivedState { file: open.file, revision: Some(point.revision) });
+            }
         }
+
         let replayed = Box::pin(self.replay(point, shown, options, progress)).await?;
         Ok(ArchivedState { file: replayed.open.file, revision: None })
     }

@@ -4,8 +4,11 @@
 //! is that the first base of the new timeline has exactly the changes that the old timeline has at the same revision.
 
 use quorate_base::error::AppError;
+use quorate_plan::archive::index::StoredSegment;
+use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::graph::History;
+use quorate_plan::history::record::{RecordReason, TimelineRecord};
 
 use crate::archive::base::OpenBase;
 use crate::archive::reader::ArchiveReader;
@@ -13,17 +16,25 @@ use crate::archive::restore::{ReplayOptions, ReplayProgress};
 use crate::archive::segment::RevisionDigest;
 
 impl ArchiveReader {
+    /// Returns the record of the reset that has begun `timeline`, if a reset has begun it.
+    pub(super) fn reset_record(&self, timeline: &Timeline) -> Option<&TimelineRecord> {
+        self.catalog.graph.summary(timeline).origin.as_ref().filter(|origin| origin.reason == RecordReason::Reset)
+    }
+
+    /// Returns a segment that has the revision at `point`, after listing that part of the archive.
+    pub(super) async fn find_segment(&mut self, point: &ArchivePoint) -> Result<Option<StoredSegment>, AppError> {
+        let interval = self.catalog.intervals(&point.timeline).ending_with(point.revision);
+        self.catalog.list_range(&point.timeline, &interval).await?;
+        Ok(self.index().segment_with(&point.timeline, point.revision).cloned())
+    }
+
     /// Returns the digest of the changes at `point`, if `base`, which is from another timeline, has their result.
     pub(super) async fn digest_if_shared(
         &mut self,
         base: &OpenBase,
         point: &ArchivePoint,
     ) -> Result<Option<RevisionDigest>, AppError> {
-        let interval = self.catalog.intervals(&point.timeline).ending_with(point.revision);
-        self.catalog.list_range(&point.timeline, &interval).await?;
-
-        let stored = self.index().segment_with(&point.timeline, point.revision).cloned();
-        let Some(stored) = stored else { return Ok(None) };
+        let Some(stored) = self.find_segment(point).await? else { return Ok(None) };
         let Some(segment) = self.read_or_discard(&stored).await? else { return Ok(None) };
         let Some(archived) = segment.revision(point.revision) else { return Ok(None) };
 

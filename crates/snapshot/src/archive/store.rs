@@ -250,6 +250,21 @@ impl LocalArchive {
         Ok(())
     }
 
+    /// Deletes the provisional segments of the cluster `cluster_id`. Call this before adding to that cluster's archive,
+    /// because the cluster may have other writes at their revisions.
+    pub fn remove_provisional(&self, cluster_id: &str) -> Result<(), WriteError> {
+        let mut paths = Vec::new();
+        for (timeline, _) in self.timeline_dirs()? {
+            if timeline.cluster_id != cluster_id {
+                continue;
+            }
+            let files = self.segment_files(&timeline)?;
+            let names = files.iter().filter_map(|(_, file)| SegmentName::parse_file(&timeline, file));
+            paths.extend(names.filter(SegmentName::is_provisional).map(|name| self.segment_path(&name)));
+        }
+        durable::remove_files(&paths)
+    }
+
     /// Deletes segments and the archive's own bases.
     pub async fn remove(&self, pruned: ArchiveIndex) -> Result<(), AppError> {
         let names: Vec<String> = pruned.bases.into_iter().map(|base| base.name).collect();

@@ -38,16 +38,18 @@ pub fn extend(segment: &mut SegmentBuilder, RecentRecords(records): &RecentRecor
 /// does nothing if the timeline has no archive here, or if the database has a different history. This blocks.
 pub fn complete_timeline(
     local: &LocalArchive,
-    node: &str,
+    writer: &str,
     end: &ArchivePoint,
     read: impl Fn(i64) -> Result<RecentRecords, AppError>,
 ) -> Result<(), AppError> {
+    local.remove_provisional(&end.timeline.cluster_id)?;
+
     let index = local.list()?.index;
     let keys = BackupKeys::load();
     let newest = index.segments_of(&end.timeline).max_by_key(|segment| segment.name.last).map(|segment| &segment.name);
     let Some(newest) = newest.filter(|name| name.last < end.revision) else { return Ok(()) };
 
-    let begin = |after, previous| SegmentBuilder::new(end.timeline.clone(), node.to_owned(), after + 1, previous);
+    let begin = |after, previous| SegmentBuilder::new(end.timeline.clone(), writer.to_owned(), after + 1, previous);
     let mut overlap = begin(newest.last - 1, None);
     extend(&mut overlap, &read(newest.last - 1)?, newest.last);
     let archived = keys.evidence(newest, &local.read(newest).unwrap_or_default(), newest.last);

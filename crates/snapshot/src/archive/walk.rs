@@ -14,6 +14,7 @@ use quorate_plan::archive::clock::CLOCK_TOLERANCE_MS;
 use quorate_plan::archive::index::{BaseSnapshot, StoredSegment};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::history::record::TimelineRecord;
 
 use crate::archive::base::{BaseHistory, OpenBase};
 use crate::archive::changes::ChangeFilter;
@@ -213,7 +214,13 @@ impl<'a> HistoryWalk<'a> {
             }
 
             if self.position.revision <= self.floor() {
+                let reset = self.reader.reset_record(&self.position.timeline).cloned();
                 self.leave_timeline();
+                if let Some(reset) = reset
+                    && let Some(gap) = Box::pin(self.find_divergence(&reset)).await?
+                {
+                    return Ok(Some(WalkStep::Gap(gap)));
+                }
             } else if let Some(size) = Box::pin(self.announce_segment()).await? {
                 return Ok(Some(WalkStep::Upcoming(size)));
             } else if let Some(chunk) = Box::pin(self.next_segment()).await? {
@@ -231,6 +238,39 @@ impl<'a> HistoryWalk<'a> {
     /// Returns true unless a base has already been offered at this position.
     fn offer_base(&mut self) -> bool {
         self.offered_at.replace(self.position.clone()).as_ref() != Some(&self.position)
+    }
+
+    /// Returns a gap if the timeline that the walk has just entered has other writes than `reset` has kept. That
+    /// happens if the reset has kept an uncommitted write, and the previous cluster has continued.
+    async fn find_divergence(&mut self, reset: &TimelineRecord) -> Result<Option<HistoryGap>, AppError> {
+        let timeline = self.position.timeline.clone();
+        let base = self.later_base.clone().filter(|base| base.timeline == reset.timeline && base.timeline != timeline);
+        let Some((base, access)) = base.zip(self.access.as_mut()) else { return Ok(None) };
+
+        // The segments of the server that was reset have the same writes as its data.
+        let last = self.position.revision.min(self.reader.index().last_revision(&timeline).unwrap_or(0));
+        let point = ArchivePoint { timeline: timeline.clone(), revision: last };
+        let stored = self.reader.find_segment(&point).await?;
+        let Some(stored) = stored.filter(|stored| stored.name.node() != reset.node) else { return Ok(None) };
+
+        let Some(segment) = self.reader.read_or_discard(&stored).await? else { return Ok(None) };
+        let Some(archived) = segment.revision(last) else { return Ok(None) };
+
+        // The walk may need this base next, so it stays open.
+        if self.opened.as_ref().is_none_or(|open| open.base != base) {
+            self.opened = None;
+            self.opened = match self.spare.take_if(|spare| spare.base == base) {
+                Some(spare) => Some(spare),
+                None => Box::pin(self.reader.open_base(&base, access.options, access.progress)).await?,
+            };
+        }
+        let Some(open) = self.opened.as_ref().filter(|open| open.oldest <= last) else { return Ok(None) };
+        if open.has_result_of(&archived)? {
+            return Ok(None);
+        }
+
+        let kind = GapKind::Diverged;
+        Ok(Some(HistoryGap { kind, timeline, first: None, last, from_ms: 0, to_ms: self.latest_ms }))
     }
 
     fn leave_timeline(&mut self) {

@@ -264,6 +264,7 @@ impl RepairRequest<'_> {
         if self.accepts_gaps {
             let note = |gap: &HistoryGap| match gap.kind {
                 GapKind::Late => format!("{gap}, so the list may include unrelated changes"),
+                GapKind::Diverged => format!("{gap}, so keys may get values that this cluster never had"),
                 _ => format!("{gap}, so keys may be missing or have outdated values"),
             };
             return Ok(gaps.iter().map(note).collect());
@@ -277,6 +278,7 @@ impl RepairRequest<'_> {
             None if gap.kind == GapKind::Behind => {
                 "check that a server is recording the archive: quorate status".to_owned()
             }
+            None if gap.kind == GapKind::Diverged => "run this command on the server that was reset".to_owned(),
             None if gap.kind == GapKind::Late => {
                 let first = gap.first.unwrap_or(gap.last);
                 let start =

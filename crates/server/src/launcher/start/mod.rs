@@ -20,7 +20,6 @@
 //!    snapshot is saved before a different minor version starts.
 //! 7. `start_mode` sets up the certificates and the token. A new server joins a cluster (`join`), bootstraps a cluster
 //!    with other servers (`founders`), or gets the CAs from a shared database (`shared_database`).
-//! 8. At the first start after a reset, `archive_tail` archives the last writes of the previous cluster.
 //!
 //! Before these steps, `token_file` waits for the token. A step that hits a temporary problem waits for it to clear,
 //! and uses `log_throttle` to limit its log lines.
@@ -73,7 +72,7 @@ use quorate_recovery::journal::RecoveryJournal;
 use quorate_recovery::known_backups::KnownSnapshots;
 use quorate_recovery::shared_database::CopyState;
 use quorate_recovery::workspace::RecoveryDirs;
-use quorate_recovery::{adopt, archive_tail, ca_recovery, known_backups, set_aside, shared_database, swap, vote};
+use quorate_recovery::{adopt, ca_recovery, known_backups, set_aside, shared_database, swap, vote};
 use quorate_services::restore_all::service;
 use quorate_snapshot::catalog::served;
 use quorate_snapshot::data_checks;
@@ -231,10 +230,6 @@ pub(crate) async fn prepare(
         StartStep::Ready(begun) => begun,
         StartStep::RestoreFirst(backup) => return Ok(StartStep::RestoreFirst(backup)),
     };
-
-    if plan.decision == StartDecision::Resume {
-        Box::pin(archive_tail::before_first_start(config, data)).await;
-    }
 
     Ok(StartStep::Ready(PreparedStart {
         lock,

@@ -183,9 +183,11 @@ impl<'a> Recorder<'a> {
         let head = client.head().await?;
         let here = local.clone();
         let identity = archive_owner(service).in_cluster(&head.cluster_id);
+        let cluster_id = head.cluster_id.clone();
         let listing = blocking(move || {
             save::prepare_own_dir(&here.0)?;
             here.sweep()?;
+            here.remove_provisional(&cluster_id)?;
             let mut listing = here.list_without(marks)?.of_cluster(&identity);
             listing.index.segments.sort_unstable_by(|one, other| one.name.cmp(&other.name));
             listing.index.segments.shrink_to_fit();

@@ -1,0 +1,154 @@
+//! A reset keeps writes that had no quorum. They must not become part of the previous cluster's history.
+
+use quorate_base::error::{ActionCondition, ErrorCode};
+
+use super::join::wait_for_voters;
+use super::splits::{assert_one_cluster, get, in_one_line, start_in_the_wrong_order};
+use super::witnesses::lead;
+use crate::archive::{archive_dir, flush, put, segments, value_at, wait_restorable};
+use crate::kit::s3::Store;
+use crate::kit::{Cluster, Etcd, Node};
+use crate::recovery::gaps::crash;
+
+const PREVIEW_REVERT: [&str; 4] = ["revert", "key", "--dry-run", "--show-values"];
+
+fn three_servers_with(store: &Store) -> Cluster {
+    let config = store.config_without("timeout");
+    Cluster::joining(&Etcd::usual(), 3).with(|node| node.config(&config))
+}
+
+/// Returns three stopped servers. node1 has been reset with the value `in-doubt` of `key`, which had no quorum.
+fn reset_with_an_uncommitted_write(mut cluster: Cluster) -> Cluster {
+    cluster.start_ready();
+    cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
+    lead(&cluster, 0);
+    put(&cluster[0], "key", "committed");
+    put(&cluster[0], "deleted", "value");
+    cluster[0].etcdctl(&["del", "deleted"]);
+    wait_restorable(&cluster[0]);
+
+    crash(&mut cluster[1]);
+    crash(&mut cluster[2]);
+    let refused = cluster[0].quorate(&["etcdctl", "--", "--command-timeout=1s", "put", "key", "in-doubt"]);
+    assert_ne!(refused.code, Some(0));
+    cluster[0].stop();
+    let reset = cluster[0].run_server_with(&["--cluster-reset", "--verbose"]);
+    reset.succeeds();
+    assert!(in_one_line(&reset).contains("even if its client saw an error"), "{reset:#?}");
+    cluster
+}
+
+/// Starts the server that was reset, and returns the moment of the uncommitted write.
+fn serve_uncommitted_write(cluster: &mut Cluster) -> String {
+    let record = std::fs::read_to_string(cluster[1].server_dir().join("cluster.json")).unwrap();
+    let record: serde_json::Value = serde_json::from_str(&record).unwrap();
+
+    cluster[0].start_ready();
+    wait_restorable(&cluster[0]);
+    let key: serde_json::Value = serde_json::from_str(&cluster[0].etcdctl(&["get", "key", "-w", "json"])).unwrap();
+    format!("@{}:{}-1", key["kvs"][0]["mod_revision"], record["cluster_id"].as_str().unwrap())
+}
+
+/// Starts node2 and node3, which put another write at the revision of the uncommitted write.
+fn continue_previous_cluster(cluster: &mut Cluster) {
+    cluster[1].start();
+    cluster[2].start_ready();
+    cluster[1].wait_ready();
+    put(&cluster[1], "late", "acknowledged");
+    wait_restorable(&cluster[1]);
+}
+
+/// Checks that all servers have continued the archive of the previous cluster, which node1 has rejoined.
+fn assert_archive_continues(cluster: &mut Cluster) {
+    assert_one_cluster(cluster, "committed");
+    put(&cluster[0], "later", "1");
+    for node in cluster.nodes() {
+        wait_restorable(node);
+        assert!(!node.has_event("archive-forked"));
+    }
+}
+
+/// Discards etcd's history, so that commands have to use the backups.
+fn compact(node: &Node) {
+    node.etcdctl(&["compact", "--physical", &put(node, "other", "1").to_string()]);
+}
+
+#[test]
+fn abandoned_reset_leaves_no_write_in_the_archive_of_the_previous_cluster() {
+    let mut cluster = reset_with_an_uncommitted_write(Cluster::joining(&Etcd::usual(), 3));
+
+    let advice = start_in_the_wrong_order(&mut cluster);
+    cluster.keep_side(0, &advice, ActionCondition::KeepOtherSide);
+    assert_archive_continues(&mut cluster);
+    cluster[0].wait_healthy();
+    cluster.stop();
+}
+
+#[test]
+fn reset_that_has_served_leaves_no_write_in_the_archive_or_the_bucket() {
+    let store = Store::start();
+    let mut cluster = reset_with_an_uncommitted_write(three_servers_with(&store));
+    let moment = serve_uncommitted_write(&mut cluster);
+    cluster[0].stop();
+
+    continue_previous_cluster(&mut cluster);
+    cluster[0].run_server_with(&["--rejoin", "--yes"]).succeeds();
+    cluster[0].start();
+    assert_archive_continues(&mut cluster);
+    assert_eq!(value_at(&cluster[0], &moment, "key"), "committed");
+    cluster.stop();
+}
+
+#[test]
+fn keys_can_be_repaired_across_the_uncommitted_write_on_every_server() {
+    let store = Store::start();
+    let mut cluster = reset_with_an_uncommitted_write(three_servers_with(&store));
+    let moment = serve_uncommitted_write(&mut cluster);
+    assert_eq!(value_at(&cluster[0], &moment, "key"), "in-doubt");
+
+    cluster[1].start();
+    wait_for_voters(&cluster[0], 2);
+    cluster[1].wait_ready();
+    wait_restorable(&cluster[1]);
+    compact(&cluster[0]);
+    for node in &cluster.nodes()[..2] {
+        assert!(node.quorate(&PREVIEW_REVERT).succeeds().contains("committed"));
+    }
+    cluster[1].quorate(&["undelete", "deleted", "--yes"]).succeeds();
+    assert_eq!(get(&cluster[0], "deleted"), "value");
+    cluster[1].stop();
+    cluster[0].stop();
+}
+
+#[test]
+fn revert_does_not_use_the_writes_with_which_the_previous_cluster_has_continued() {
+    let mut cluster = reset_with_an_uncommitted_write(Cluster::joining(&Etcd::usual(), 3));
+    let moment = serve_uncommitted_write(&mut cluster);
+    compact(&cluster[0]);
+    cluster[0].stop();
+    continue_previous_cluster(&mut cluster);
+    flush(&cluster[1]);
+    cluster[1].stop();
+    cluster[2].stop();
+
+    // node1 would also see these segments in a shared directory or in the bucket.
+    let (theirs, ours) = (archive_dir(&cluster[1]), archive_dir(&cluster[0]));
+    for segment in segments(&theirs) {
+        std::fs::copy(&segment, ours.join(segment.strip_prefix(&theirs).unwrap())).unwrap();
+    }
+
+    let node = &mut cluster[0];
+    node.start_ready();
+    assert!(node.quorate(&PREVIEW_REVERT).succeeds().contains("committed"));
+
+    // The other servers of the new cluster do not have the provisional segment.
+    let provisional = segments(&ours).into_iter().find(|path| path.to_string_lossy().contains(".provisional."));
+    std::fs::remove_file(provisional.unwrap()).unwrap();
+    node.quorate(&PREVIEW_REVERT).fails(ErrorCode::ArchiveGap, &["continued", "--accept-loss"]);
+
+    put(node, "key", "overwritten");
+    let revision = moment.trim_start_matches('@').split(':').next().unwrap();
+    node.quorate(&["revert", "key", "--to", revision, "--yes"]).succeeds();
+    assert_eq!(get(node, "key"), "in-doubt");
+    node.stop();
+}
