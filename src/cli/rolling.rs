@@ -168,8 +168,7 @@ fn ensure_all_succeeded(status: &RollingStatus) -> Result<(), AppError> {
     let Some(RollingStep { node, failure, .. }) = failed else { return Ok(()) };
     let (code, message, next) = failure.as_ref().map_or((ErrorCode::OperationStopped, String::new(), None), |report| {
         // Keep the line breaks, because a configuration error lists each problem on its own line.
-        let lines: Vec<String> = report.message.lines().map(escape_control).collect();
-        (report.code, lines.join("\n"), report.next_step())
+        (report.code, output::escape_advice(&report.message), report.next_step())
     });
     let first = format!("{}: {message}", escape_control(node));
     Err(RollingIncomplete { done: count_done(status), all: status.steps.len(), first, code, next }.into())

@@ -205,9 +205,11 @@ pub fn list(data: &DataDir) -> Vec<RetiredData> {
     }
 
     let agreement = agreement_file::load(data);
-    for aside in &mut found {
-        let is_disputed = |old: ClusterRecord| !agreement.disputed_members(&old.cluster_id).is_empty();
-        aside.is_disputed = record_of(data, aside).is_some_and(is_disputed);
+    if agreement.split.is_some() || !agreement.abandoned_splits.is_empty() {
+        for aside in &mut found {
+            let is_disputed = |old: ClusterRecord| !agreement.disputed_members(&old.cluster_id).is_empty();
+            aside.is_disputed = record_of(data, aside).is_some_and(is_disputed);
+        }
     }
 
     // An undo can only rename within one directory. Retired data in another directory has to be restored from its

@@ -67,6 +67,7 @@ fn return_command(old: &RetiredData, status: &ServerStatus) -> Option<String> {
     if status.problems.iter().any(|problem| problem.code == ErrorCode::OperationUndecided) {
         return None;
     }
+    // An undo of all servers refuses disputed data, and the export works in either case.
     if old.is_disputed {
         return None;
     }

@@ -213,12 +213,17 @@ fn undo_skips_the_previous_data_of_a_marked_member() {
     cluster.stop();
 }
 
+/// Calls the control API of `node` with curl.
+fn curl(node: &Node, args: &[&str]) -> Ran {
+    let mut curl = std::process::Command::new("curl");
+    curl.args(["-s", "--noproxy", "*", "--unix-socket"]).arg(node.server_dir().join("quorate.sock"));
+    Ran::of(&curl.args(args).output().unwrap())
+}
+
 /// Sends the request with which the dashboard previews a copy of the keys in `snapshot`.
 fn preview_in_dashboard(node: &Node, snapshot: &str) -> Ran {
     let request = serde_json::json!({ "source": snapshot, "prefix": "/app/", "overwrite": true });
-    let mut curl = std::process::Command::new("curl");
-    curl.args(["-s", "--noproxy", "*", "--unix-socket"]).arg(node.server_dir().join("quorate.sock"));
-    Ran::of(&curl.args(["http://localhost/v1/keys/copy-back", "-d", &request.to_string()]).output().unwrap())
+    curl(node, &["http://localhost/v1/keys/copy-back", "-d", &request.to_string()])
 }
 
 /// Returns three servers of which node2 has copied the damaged data of node3, and the name of an earlier snapshot.
@@ -270,9 +275,7 @@ fn backups_stay_disputed_after_a_restore_has_ended_a_split() {
     eventually("the disputed data", || (wrong.status_json()["old_data"][0]["is_disputed"] == true).then_some(()));
     let status = wrong.quorate(&["status", "--verbose"]);
     assert!(status.out.contains("etcd-snapshot export") && !status.out.contains("--undo"), "{status:#?}");
-    let mut curl = std::process::Command::new("curl");
-    curl.args(["-s", "--noproxy", "*", "--unix-socket"]).arg(wrong.server_dir().join("quorate.sock"));
-    let offered = Ran::of(&curl.arg("http://localhost/v1/restore/undoable").output().unwrap());
+    let offered = curl(wrong, &["http://localhost/v1/restore/undoable"]);
     assert_eq!(offered.out.trim(), "[]");
 
     let mut entries = std::fs::read_dir(wrong.server_dir().join("db")).unwrap().map(|entry| entry.unwrap().path());
