@@ -196,7 +196,12 @@ impl TimelineGraph {
         let previous = history.past.get(1)?;
         let before = self.summary(previous);
         let is_same_cluster = previous.cluster_id == history.head.cluster_id;
-        let went_back = is_same_cluster || (head.origin.is_none() && head.last_revision < before.last_revision);
+        let is_wiped = head.origin.is_none() && head.last_revision < before.last_revision;
+
+        // An operator has returned to the cluster that a reset or a restore had left.
+        let is_undone =
+            self.parent(previous).is_some_and(|parent| parent.timeline.cluster_id == history.head.cluster_id);
+        let went_back = is_same_cluster || (is_wiped && !is_undone);
         (went_back && head.has_backups && before.holds_keys && !history.abandoned.contains(previous))
             .then_some(previous)
     }
@@ -206,7 +211,7 @@ impl TimelineGraph {
 mod tests {
     use super::*;
     use crate::history::fixtures::{Folder, names, timeline};
-    use crate::history::record::RecordReason::{Created, Restored};
+    use crate::history::record::RecordReason::{Continued, Created, Reset, Restored};
 
     fn chosen(folder: &Folder, viewer: &Viewer) -> String {
         names(folder.graph().choose(viewer).candidates().iter().map(|history| &history.head))
@@ -214,6 +219,21 @@ mod tests {
 
     fn on(name: &str, has_quorum: bool) -> Viewer {
         Viewer { timeline: Some(timeline(name)), has_quorum, ..Viewer::default() }
+    }
+
+    #[test]
+    fn undo_of_a_reset_is_not_a_rollback() {
+        let before = Folder::default().snapshot("a", 10, 1);
+        let reset = before.clone().record("b", Reset, 2, &[("a", 10)]).parent("b", "a", 10).snapshot("b", 20, 3);
+        let undone = reset.record("a", Continued, 4, &[("b", 20)]).outlive("a", 5).snapshot("a", 12, 6);
+        let wiped = Folder::default().snapshot("b", 20, 3).record("a", Continued, 4, &[("b", 20)]).snapshot("a", 12, 6);
+
+        for (folder, expected) in [(undone, None), (wiped, Some(timeline("b")))] {
+            let graph = folder.graph();
+            let history = graph.history(&timeline("a"));
+            assert_eq!(history.past.get(1), Some(&timeline("b")));
+            assert_eq!(graph.rolled_back(&history), expected.as_ref());
+        }
     }
 
     #[test]
