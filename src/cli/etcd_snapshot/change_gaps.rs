@@ -5,7 +5,7 @@ use quorate_api::client::other_archives;
 use quorate_base::datadir::DataDir;
 use quorate_plan::archive::index::ArchiveIndex;
 use quorate_plan::archive::name::Timeline;
-use quorate_snapshot::archive::changes::{ChangeFilter, ChangeList};
+use quorate_snapshot::archive::changes::{ChangeFilter, ChangeList, RevisionChanges};
 use quorate_snapshot::archive::describe::zoned_time;
 use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
 use quorate_snapshot::archive::reader::ArchiveReader;
@@ -112,6 +112,21 @@ pub(super) async fn warn(
         let timeline = gap.timeline.clone();
         let first_revision = gap.first.unwrap_or(gap.last);
         listed.push(ListedGap { timeline, first_revision, last_revision: gap.last, servers });
+    }
+
+    // Without a bucket, only the server that was reset or restored knows where the cluster's data came from.
+    let parents: Vec<_> = history.past.iter().filter_map(|timeline| reader.catalog.graph.parent(timeline)).collect();
+    let may_be_discarded = |change: &&RevisionChanges| {
+        let cluster_id = &change.point.timeline.cluster_id;
+        let has_known_end = parents.iter().any(|parent| parent.timeline.cluster_id == *cluster_id);
+        !change.is_discarded && *cluster_id != history.head.cluster_id && !has_known_end
+    };
+    if let Some(last) = list.revisions.iter().rfind(may_be_discarded) {
+        output::print_note(&format!(
+            "quorate: the changes up to {} are from a previous cluster, and there is no record here of which of them \
+             the current cluster has kept\n",
+            zoned_time(last.time.ms)
+        ));
     }
 
     let starts = index.segments.iter().map(|segment| segment.name.first_ms);

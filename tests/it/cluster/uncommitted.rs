@@ -26,6 +26,7 @@ fn reset_with_an_uncommitted_write(mut cluster: Cluster) -> Cluster {
     put(&cluster[0], "deleted", "value");
     cluster[0].etcdctl(&["del", "deleted"]);
     wait_restorable(&cluster[0]);
+    flush(&cluster[1]);
 
     crash(&mut cluster[1]);
     crash(&mut cluster[2]);
@@ -151,4 +152,21 @@ fn revert_does_not_use_the_writes_with_which_the_previous_cluster_has_continued(
     node.quorate(&["revert", "key", "--to", revision, "--yes"]).succeeds();
     assert_eq!(get(node, "key"), "in-doubt");
     node.stop();
+}
+
+#[test]
+fn server_without_the_record_of_a_reset_notes_that_its_changes_may_be_discarded() {
+    let mut cluster = reset_with_an_uncommitted_write(Cluster::joining(&Etcd::usual(), 3));
+    cluster[0].start_ready();
+    cluster[1].start_ready();
+    wait_restorable(&cluster[1]);
+
+    let has_note = |node: &Node| {
+        let listed = node.quorate(&["etcd-snapshot", "changes"]);
+        assert!(listed.succeeds().contains("key"), "{listed:#?}");
+        in_one_line(&listed).contains("no record")
+    };
+    assert_eq!([has_note(&cluster[0]), has_note(&cluster[1])], [false, true]);
+    cluster[1].stop();
+    cluster[0].stop();
 }
