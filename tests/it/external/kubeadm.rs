@@ -263,6 +263,10 @@ fn the_bucket_and_the_token_bring_back_a_control_plane() {
     let kubeconfigs = ["admin.conf", "kubelet.conf"].map(|name| machines[1].read(&format!("/etc/kubernetes/{name}")));
     let before_rotation = machines[0].wait_for("date +%Y-%m-%dT%H:%M:%S.%3NZ");
 
+    // That time is only exact if the next write is recorded live, which etcd's restart could prevent.
+    machines[0].wait_for("kubectl create configmap next");
+    machines[0].wait_for("quorate etcd-snapshot get s3://backups/prod/ /registry/configmaps/default/next >/dev/null");
+
     // Rotate the key as Kubernetes' documentation does, and drop the old key.
     set_encryption_keys(&machines, &["second", "first"]);
     start_control_plane(&mut machines);
