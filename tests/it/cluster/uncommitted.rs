@@ -97,6 +97,11 @@ fn reset_that_has_served_leaves_no_write_in_the_archive_or_the_bucket() {
     cluster[0].start();
     assert_archive_continues(&mut cluster);
     assert_eq!(value_at(&cluster[0], &moment, "key"), "committed");
+
+    put(&cluster[0], "key", "overwritten");
+    compact(&cluster[0]);
+    cluster[0].quorate(&["revert", "key", "--to", moment.trim_start_matches('@'), "--yes"]).succeeds();
+    assert_eq!(get(&cluster[0], "key"), "committed");
     cluster.stop();
 }
 

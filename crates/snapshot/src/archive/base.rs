@@ -177,11 +177,20 @@ impl ArchiveReader {
     fn reset_that_kept(&self, point: &ArchivePoint) -> Option<(&TimelineRecord, i64)> {
         let graph = &self.catalog.graph;
         let own = graph.history(self.catalog.viewer.timeline.as_ref()?);
-        own.past.iter().find_map(|timeline| {
-            let kept = graph.parent(timeline)?;
-            let is_kept = kept.timeline == point.timeline && point.revision <= kept.revision;
-            Some((self.reset_record(timeline).filter(|_| is_kept)?, kept.revision))
-        })
+
+        // The past also has resets that were abandoned, and the cluster's data did not come from those.
+        let ancestors = graph.ancestry(&own.head, &own.past);
+        for timeline in own.past.iter().filter(|timeline| ancestors.contains(timeline)) {
+            if let Some(reset) = self.reset_record(timeline)
+                && let Some(kept) = graph.parent(timeline)
+                && kept.timeline == point.timeline
+                && point.revision <= kept.revision
+            {
+                return Some((reset, kept.revision));
+            }
+        }
+
+        None
     }
 
     /// Verifies and opens `base`. Returns `None` if it is damaged. This blocks.
