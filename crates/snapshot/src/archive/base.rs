@@ -180,7 +180,8 @@ impl ArchiveReader {
 
         // The past also has resets that were abandoned, and the cluster's data did not come from those.
         let ancestors = graph.ancestry(&own.head, &own.past);
-        for timeline in own.past.iter().filter(|timeline| ancestors.contains(timeline)) {
+        let later = own.past.iter().take_while(|timeline| **timeline != point.timeline);
+        for timeline in later.filter(|timeline| ancestors.contains(timeline)) {
             if let Some(reset) = self.reset_record(timeline)
                 && let Some(kept) = graph.parent(timeline)
                 && kept.timeline == point.timeline
