@@ -10,6 +10,7 @@ use crate::cluster::join::wait_for_voters;
 use crate::cluster::wrong_data::save;
 use crate::kit::s3::{Fault, Seen, Store};
 use crate::kit::{Cluster, Etcd, Node, Ran, TOKEN, delete_dir, eventually};
+use crate::recovery::gaps::crash;
 use crate::recovery::new_machine::{bare_machine, restore_from};
 
 const FOLDER: &str = "s3://backups/prod/";
@@ -90,6 +91,20 @@ fn damaged_or_empty_server_names_the_survivor() {
     restored(&cluster[1], &["--exclude=node1,node3"], "reset");
     cluster[0].start_ready();
     assert_eq!(value(&cluster[0], "key"), "newest");
+}
+
+/// For a few seconds, the survivor's last health check and its view of the other servers still show a quorum.
+#[test]
+fn empty_server_does_not_report_a_quorum_that_was_just_lost() {
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(Node::with_default_timing);
+    cluster.start_ready();
+    cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
+    cluster[2].stop();
+    delete_dir(&cluster[2].data_dir);
+    restore(&cluster[2], &["--yes"]).fails(ErrorCode::ClusterHasQuorum, &["node1"]);
+
+    crash(&mut cluster[1]);
+    restore(&cluster[2], &["--yes"]).fails(ErrorCode::NewerDataElsewhere, &["node1"]);
 }
 
 #[test]

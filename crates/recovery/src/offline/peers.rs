@@ -52,22 +52,41 @@ enum ConfiguredServer {
     Silent(String),
 }
 
+/// Checks whether a server whose last health check has passed still has a quorum, or gets a new leader within
+/// `patience`. Without proof of a loss, the server counts as having a quorum.
+async fn still_has_quorum(connection: &mut RemoteConnection, patience: Duration) -> bool {
+    // A survey makes a linearizable read, whereas the server's health and status can be several seconds old.
+    let begun = clock::monotonic();
+    while let Ok(answer) = connection.post(endpoints::SURVEY, &SurveyRequest::default()).await {
+        if answer.has_quorum {
+            return true;
+        }
+        if begun.elapsed() >= patience {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    // That read also fails if the cluster is only slow.
+    let status = connection.get(endpoints::FRESH_STATUS).await;
+    !status.is_ok_and(|status| status.problems.iter().any(|problem| problem.code == ErrorCode::NoQuorum))
+}
+
 /// Queries the servers in the `server` option, unless no token is configured. This check stops a new server from
-/// creating a second cluster.
-async fn query_configured_servers(config: &Config) -> Vec<ConfiguredServer> {
+/// creating a second cluster. If `is_patient` is set, it waits for an election.
+async fn query_configured_servers(config: &Config, is_patient: bool) -> Vec<ConfiguredServer> {
     let Some(token) = &config.token else { return Vec::new() };
     let credentials = &ControlCredentials::Token(token.clone());
+    let patience = if is_patient { ELECTION_TIMEOUT } else { Duration::ZERO };
+
     let asked = config.servers.iter().filter(|url| !config.is_own(url)).map(|url| async move {
         let answer = async {
             let mut connection = RemoteConnection::open(url, credentials).await?;
             match connection.get(endpoints::CLUSTER).await {
-                // That answer rests on the last health check, whereas the status asks the members again.
-                Ok(info) => Ok(match connection.get(endpoints::STATUS).await {
-                    Ok(status) if status.problems.iter().any(|one| one.code == ErrorCode::NoQuorum) => {
-                        ConfiguredServer::Surviving(info.node)
-                    }
-                    _ => ConfiguredServer::Serving(info.node),
-                }),
+                Ok(info) if still_has_quorum(&mut connection, patience).await => {
+                    Ok(ConfiguredServer::Serving(info.node))
+                }
+                Ok(info) => Ok(ConfiguredServer::Surviving(info.node)),
                 Err(error) => match connection.get(endpoints::POLLED_STATUS).await {
                     Ok(status) => Ok(ConfiguredServer::Surviving(status.node)),
                     Err(_) => Err(error),
@@ -211,7 +230,7 @@ impl PeerCheck {
 
         let Some(record) = record else {
             let mut peers = Self::default();
-            for server in query_configured_servers(config).await {
+            for server in query_configured_servers(config, is_patient).await {
                 match server {
                     ConfiguredServer::Serving(node) => peers.configured_serving.push(node),
                     ConfiguredServer::Surviving(node) => peers.survivors.push(node),
