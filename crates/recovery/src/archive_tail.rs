@@ -67,6 +67,19 @@ async fn store(
     }
 }
 
+/// Returns the last revision that the previous cluster is known to have committed, if the reset in `report` has kept
+/// later revisions.
+pub(crate) fn last_committed_revision(report: &RecoveryReport) -> Option<i64> {
+    // No other member can overwrite the log of a single member.
+    if report.members_before <= 1 {
+        return None;
+    }
+
+    let (kept, _) = report.revision?;
+    let applied = report.applied_revision.unwrap_or(0);
+    (applied < kept).then_some(applied)
+}
+
 /// Archives the revisions that the reset in `journal` has kept. No etcd may be running on the new data.
 pub(crate) async fn after_reset(config: &Config, data: &DataDir, journal: &RecoveryJournal, report: &RecoveryReport) {
     let origin = served::load(data).origin.filter(|origin| origin.reason == RecordReason::Reset);
@@ -81,9 +94,7 @@ pub(crate) async fn after_reset(config: &Config, data: &DataDir, journal: &Recov
     let read = move |after| Ok(datastore::records_after(&in_use, after, MAX_TAIL_BYTES)?);
     let node = &config.node_name;
 
-    // No other member can overwrite the log of a single member.
-    let applied = report.applied_revision.unwrap_or(0).min(kept.revision);
-    let committed = if report.members_before > 1 { applied } else { kept.revision };
+    let committed = last_committed_revision(report).unwrap_or(kept.revision);
     store(config, data, ArchivePoint { revision: committed, ..kept.clone() }, node.clone(), read.clone()).await;
 
     if committed < kept.revision {

@@ -259,6 +259,7 @@ impl RecoveryOperation<'_> {
             cluster_id: Some(journal.after.cluster_id.clone()),
             reason,
             parent: self.provenance.point.clone(),
+            committed: report.applied_revision.and(crate::archive_tail::last_committed_revision(report)),
             source_end: self.provenance.history_end.clone(),
             built_ms: self.restore_all_id.is_none().then(|| clock::unix_millis(clock::now())),
         };

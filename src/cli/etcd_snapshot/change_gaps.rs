@@ -5,6 +5,7 @@ use quorate_api::client::other_archives;
 use quorate_base::datadir::DataDir;
 use quorate_plan::archive::index::ArchiveIndex;
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::history::graph::History;
 use quorate_snapshot::archive::changes::{ChangeFilter, ChangeList, RevisionChanges};
 use quorate_snapshot::archive::describe::zoned_time;
 use quorate_snapshot::archive::gap::{GapKind, HistoryGap};
@@ -73,6 +74,28 @@ pub(super) struct ListedGap {
     servers: Vec<String>,
 }
 
+/// Warns if the current cluster may lack some of the listed changes, although they are not marked as discarded.
+fn warn_of_previous_cluster(reader: &ArchiveReader, history: &History, list: &ChangeList) {
+    if let Some(note) = reader.contested_note() {
+        output::print_stderr(&format!("quorate: warning: {note}\n"));
+    }
+
+    // Without a bucket, only the server that was reset or restored knows where the cluster's data came from.
+    let parents: Vec<_> = history.past.iter().filter_map(|timeline| reader.catalog.graph.parent(timeline)).collect();
+    let may_be_discarded = |change: &&RevisionChanges| {
+        let cluster_id = &change.point.timeline.cluster_id;
+        let has_known_end = parents.iter().any(|parent| parent.timeline.cluster_id == *cluster_id);
+        !change.is_discarded && *cluster_id != history.head.cluster_id && !has_known_end
+    };
+    if let Some(last) = list.revisions.iter().rfind(may_be_discarded) {
+        output::print_note(&format!(
+            "quorate: the changes up to {} are from a previous cluster, and there is no record here of which of them \
+             the current cluster has kept\n",
+            zoned_time(last.time.ms)
+        ));
+    }
+}
+
 /// Prints the warnings, and returns the gaps that the list is known to have.
 pub(super) async fn warn(
     data: &DataDir,
@@ -114,20 +137,7 @@ pub(super) async fn warn(
         listed.push(ListedGap { timeline, first_revision, last_revision: gap.last, servers });
     }
 
-    // Without a bucket, only the server that was reset or restored knows where the cluster's data came from.
-    let parents: Vec<_> = history.past.iter().filter_map(|timeline| reader.catalog.graph.parent(timeline)).collect();
-    let may_be_discarded = |change: &&RevisionChanges| {
-        let cluster_id = &change.point.timeline.cluster_id;
-        let has_known_end = parents.iter().any(|parent| parent.timeline.cluster_id == *cluster_id);
-        !change.is_discarded && *cluster_id != history.head.cluster_id && !has_known_end
-    };
-    if let Some(last) = list.revisions.iter().rfind(may_be_discarded) {
-        output::print_note(&format!(
-            "quorate: the changes up to {} are from a previous cluster, and there is no record here of which of them \
-             the current cluster has kept\n",
-            zoned_time(last.time.ms)
-        ));
-    }
+    warn_of_previous_cluster(reader, &history, list);
 
     let starts = index.segments.iter().map(|segment| segment.name.first_ms);
     let start_ms = starts.chain(index.windows().iter().map(|window| window.from_ms)).min().unwrap_or(0);

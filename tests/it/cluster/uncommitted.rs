@@ -7,7 +7,7 @@ use super::splits::{assert_one_cluster, get, in_one_line, start_in_the_wrong_ord
 use super::witnesses::lead;
 use crate::archive::{archive_dir, flush, put, segments, value_at, wait_restorable};
 use crate::kit::s3::Store;
-use crate::kit::{Cluster, Etcd, Node};
+use crate::kit::{Cluster, Etcd, Node, Ran};
 use crate::recovery::gaps::crash;
 
 const PREVIEW_REVERT: [&str; 4] = ["revert", "key", "--dry-run", "--show-values"];
@@ -19,9 +19,16 @@ fn three_servers_with(store: &Store) -> Cluster {
 
 /// Returns three stopped servers. node1 has been reset with the value `in-doubt` of `key`, which had no quorum.
 fn reset_with_an_uncommitted_write(mut cluster: Cluster) -> Cluster {
+    leave_an_uncommitted_write(&mut cluster);
+    reset(&cluster[0]);
+    cluster
+}
+
+/// Stops all servers. Only the log of node1 has the value `in-doubt` of `key`.
+fn leave_an_uncommitted_write(cluster: &mut Cluster) {
     cluster.start_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    lead(&cluster, 0);
+    lead(cluster, 0);
     put(&cluster[0], "key", "committed");
     put(&cluster[0], "deleted", "value");
     cluster[0].etcdctl(&["del", "deleted"]);
@@ -33,10 +40,12 @@ fn reset_with_an_uncommitted_write(mut cluster: Cluster) -> Cluster {
     let refused = cluster[0].quorate(&["etcdctl", "--", "--command-timeout=1s", "put", "key", "in-doubt"]);
     assert_ne!(refused.code, Some(0));
     cluster[0].stop();
-    let reset = cluster[0].run_server_with(&["--cluster-reset", "--verbose"]);
+}
+
+fn reset(node: &Node) {
+    let reset = node.run_server_with(&["--cluster-reset", "--verbose"]);
     reset.succeeds();
     assert!(in_one_line(&reset).contains("even if its client saw an error"), "{reset:#?}");
-    cluster
 }
 
 /// Starts the server that was reset, and returns the moment of the uncommitted write.
@@ -72,6 +81,12 @@ fn assert_archive_continues(cluster: &mut Cluster) {
 /// Discards etcd's history, so that commands have to use the backups.
 fn compact(node: &Node) {
     node.etcdctl(&["compact", "--physical", &put(node, "other", "1").to_string()]);
+}
+
+/// Checks whether a command has warned that the previous cluster has archived the revision of the uncommitted write.
+fn warns_of_other_writes(ran: &Ran) -> bool {
+    ran.succeeds();
+    in_one_line(ran).contains("reset on node1")
 }
 
 #[test]
@@ -112,6 +127,9 @@ fn keys_can_be_repaired_across_the_uncommitted_write_on_every_server() {
     let moment = serve_uncommitted_write(&mut cluster);
     assert_eq!(value_at(&cluster[0], &moment, "key"), "in-doubt");
 
+    assert!(!warns_of_other_writes(&cluster[0].quorate(&["etcd-snapshot", "get", &moment, "key"])));
+    assert!(!warns_of_other_writes(&cluster[0].quorate(&["etcd-snapshot", "changes"])));
+
     cluster[1].start();
     wait_for_voters(&cluster[0], 2);
     cluster[1].wait_ready();
@@ -138,7 +156,8 @@ fn revert_does_not_use_the_writes_with_which_the_previous_cluster_has_continued(
     cluster[2].stop();
 
     // node1 would also see these segments in a shared directory or in the bucket.
-    let (theirs, ours) = (archive_dir(&cluster[1]), archive_dir(&cluster[0]));
+    let theirs = archive_dir(&cluster[1]);
+    let ours = archive_dir(&cluster[0]);
     for segment in segments(&theirs) {
         std::fs::copy(&segment, ours.join(segment.strip_prefix(&theirs).unwrap())).unwrap();
     }
@@ -152,11 +171,40 @@ fn revert_does_not_use_the_writes_with_which_the_previous_cluster_has_continued(
     std::fs::remove_file(provisional.unwrap()).unwrap();
     node.quorate(&PREVIEW_REVERT).fails(ErrorCode::ArchiveGap, &["continued", "--accept-loss"]);
 
-    put(node, "key", "overwritten");
     let revision = moment.trim_start_matches('@').split(':').next().unwrap();
+    for command in [
+        &["etcd-snapshot", "get", &moment, "late"][..],
+        &["etcd-snapshot", "changes"],
+        &["etcd-snapshot", "history", &moment, "late"],
+        &["restore", "--to", revision, "--dry-run"],
+    ] {
+        let ran = node.quorate(command);
+        assert!(warns_of_other_writes(&ran), "{command:?}: {ran:#?}");
+    }
+
+    put(node, "key", "overwritten");
     node.quorate(&["revert", "key", "--to", revision, "--yes"]).succeeds();
     assert_eq!(get(node, "key"), "in-doubt");
     node.stop();
+}
+
+#[test]
+fn reset_server_keeps_to_its_own_writes_if_the_previous_cluster_has_continued_first() {
+    let store = Store::start();
+    let mut cluster = three_servers_with(&store);
+    leave_an_uncommitted_write(&mut cluster);
+    continue_previous_cluster(&mut cluster);
+    flush(&cluster[1]);
+    cluster[1].stop();
+    cluster[2].stop();
+
+    reset(&cluster[0]);
+    serve_uncommitted_write(&mut cluster);
+    compact(&cluster[0]);
+    let preview = cluster[0].quorate(&PREVIEW_REVERT);
+    assert!(preview.succeeds().contains("in-doubt") && preview.out.contains("committed"), "{preview:#?}");
+    assert!(!warns_of_other_writes(&preview), "{preview:#?}");
+    cluster[0].stop();
 }
 
 #[test]

@@ -26,6 +26,9 @@ pub struct DataOrigin {
     pub cluster_id: Option<String>,
     pub reason: RecordReason,
     pub parent: Option<ArchivePoint>,
+    /// The last revision that the parent's cluster is known to have committed, if a reset has kept later revisions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub committed: Option<i64>,
     /// The end of the parent's history, if the restore has looked it up.
     pub source_end: Option<ArchivePoint>,
     /// When the data was built on a stopped server, in Unix milliseconds. The operator cannot have meant to discard
@@ -290,6 +293,7 @@ impl TimelineChange {
         let claims = self.claims(facts, graph).into_iter();
         let record = TimelineRecord {
             parent: self.parent(graph),
+            committed: self.origin.committed,
             replaces: claims.map(|(timeline, revision)| ArchivePoint { timeline, revision }).collect(),
             ..TimelineRecord::new(self.to.clone(), self.origin.reason, node, self.time_ms)
         };

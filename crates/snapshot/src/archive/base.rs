@@ -9,7 +9,6 @@ use quorate_boltdb::keyspace::{self, KeyChange};
 use quorate_boltdb::recent::RecentRecords;
 use quorate_plan::archive::index::BaseSnapshot;
 use quorate_plan::archive::resolve::{ArchivePoint, choose_base};
-use quorate_plan::history::record::TimelineRecord;
 
 use crate::archive::reader::ArchiveReader;
 use crate::archive::restore::{ReplayOptions, ReplayProgress};
@@ -173,27 +172,6 @@ impl ArchiveReader {
         bases
     }
 
-    /// Returns the reset in this cluster's past that has kept the revision at `point`, and the last revision it kept.
-    fn reset_that_kept(&self, point: &ArchivePoint) -> Option<(&TimelineRecord, i64)> {
-        let graph = &self.catalog.graph;
-        let own = graph.history(self.catalog.viewer.timeline.as_ref()?);
-
-        // The past also has resets that were abandoned, and the cluster's data did not come from those.
-        let ancestors = graph.ancestry(&own.head, &own.past);
-        let later = own.past.iter().take_while(|timeline| **timeline != point.timeline);
-        for timeline in later.filter(|timeline| ancestors.contains(timeline)) {
-            if let Some(reset) = self.reset_record(timeline)
-                && let Some(kept) = graph.parent(timeline)
-                && kept.timeline == point.timeline
-                && point.revision <= kept.revision
-            {
-                return Some((reset, kept.revision));
-            }
-        }
-
-        None
-    }
-
     /// Verifies and opens `base`. Returns `None` if it is damaged. This blocks.
     pub(super) async fn open_base(
         &mut self,
@@ -218,6 +196,7 @@ impl ArchiveReader {
             if let Some(open) = self.open_base(&later, options, progress).await?
                 && open.oldest <= point.revision
             {
+                self.warn_if_base_is_contested(&later, point);
                 return Ok(ArchivedState { file: open.file, revision: Some(point.revision) });
             }
         }

@@ -286,6 +286,12 @@ impl ArchiveReader {
         list.revisions.sort_by_key(|one| (one.time.ms, one.point.revision));
         let surplus = list.revisions.len().saturating_sub(filter.limit);
         list.revisions.drain(..surplus);
+
+        let is_uncommitted = |change: &&RevisionChanges| self.reset_with_uncommitted_write(&change.point).is_some();
+        if let Some(change) = list.revisions.iter().rfind(is_uncommitted) {
+            self.warn_if_contested(&change.point);
+        }
+
         Ok(ChangeList { has_more: surplus > 0, stopped_at: list.stopped_at.filter(|_| surplus == 0), ..list })
     }
 

@@ -51,5 +51,6 @@ pub mod spool;
 pub mod store;
 pub mod tail;
 pub mod terminating;
+mod uncommitted;
 pub mod versions;
 mod walk;

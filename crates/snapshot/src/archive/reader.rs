@@ -56,6 +56,8 @@ pub(super) struct OriginNotes {
     pub unsigned: Option<String>,
     /// Names a server whose data may have been wrong.
     pub disputed: Option<String>,
+    /// Names a reset that may have kept other writes than the archive has.
+    pub contested: Option<String>,
 }
 
 /// The archive in the snapshot directory and in the bucket.
@@ -112,8 +114,8 @@ impl ArchiveReader {
             format!("only the local archive is used, because the bucket cannot be searched: {}", failure.message)
         });
         let avoided = self.unusable.iter().map(|file| format!("{file}, so it was not used"));
-        let OriginNotes { unsigned, disputed } = &self.origin;
-        let own = unsigned.iter().chain(disputed).chain(&self.notes).chain(&self.doubt).cloned();
+        let OriginNotes { unsigned, disputed, contested } = &self.origin;
+        let own = unsigned.iter().chain(disputed).chain(contested).chain(&self.notes).chain(&self.doubt).cloned();
         unseen.chain(describe_ignored(self.ignored())).chain(own).chain(avoided).collect()
     }
 
@@ -121,6 +123,13 @@ impl ArchiveReader {
     pub(super) fn add_origin_notes(&mut self, notes: OriginNotes) {
         self.origin.unsigned = self.origin.unsigned.take().or(notes.unsigned);
         self.origin.disputed = self.origin.disputed.take().or(notes.disputed);
+        self.origin.contested = self.origin.contested.take().or(notes.contested);
+    }
+
+    /// Returns the warning that a result may have other writes than a reset has kept. [`Self::notes`] includes it.
+    #[must_use]
+    pub fn contested_note(&self) -> Option<&str> {
+        self.origin.contested.as_deref()
     }
 
     /// Returns the files of all clusters, as far as they have been listed.
@@ -303,9 +312,11 @@ impl ArchiveReader {
     /// those may have the exact times. Returns whether it has.
     pub(super) fn drop_if_late(&mut self, stored: &StoredSegment, segment: &Segment) -> bool {
         let name = &stored.name;
-        if !segment.revisions().any(|revision| revision.time.is_late) {
+        // Other servers may have other writes at the revisions of a provisional segment.
+        if name.is_provisional() || !segment.revisions().any(|revision| revision.time.is_late) {
             return false;
         }
+
         let is_other = |one: &&StoredSegment| {
             one.name.writer != name.writer && one.name.last >= name.first && one.name.first <= name.last
         };

@@ -130,6 +130,7 @@ impl ArchiveReader {
                 match self.attempt(&base, point, options, &mut downloads, progress).await {
                     Ok((mut replayed, origin)) => {
                         self.add_origin_notes(origin);
+                        self.warn_if_contested(point);
                         replayed.notes.extend(self.notes());
                         return Ok(replayed);
                     }
@@ -392,7 +393,11 @@ impl ArchiveReader {
         cover: &[StoredSegment],
     ) -> OriginNotes {
         let dispute = self.catalog.dispute_of_files(base.map(|(base, _)| base), cover);
-        OriginNotes { unsigned: self.unsigned_note(base, cover), disputed: dispute.map(|dispute| dispute.to_string()) }
+        OriginNotes {
+            unsigned: self.unsigned_note(base, cover),
+            disputed: dispute.map(|dispute| dispute.to_string()),
+            contested: None,
+        }
     }
 
     /// Returns a note for the files that no signature vouches for.

@@ -364,6 +364,10 @@ impl<'a> HistoryWalk<'a> {
     fn deliver(&mut self, stored: &StoredSegment, segment: Segment, floor: i64) -> ChangeChunk {
         let first = stored.name.first.max(floor + 1);
         let last = self.position.revision;
+        if !stored.name.is_provisional() {
+            self.reader.warn_if_contested(&self.position);
+        }
+
         self.latest_ms = segment.revision(first).map_or(self.latest_ms, |oldest| oldest.time.ms);
         (self.position.revision, self.digest) = (first - 1, segment.digest(first - 1));
         self.reader.add_origin_notes(self.reader.origin_notes(None, std::slice::from_ref(stored)));
@@ -389,12 +393,22 @@ impl<'a> HistoryWalk<'a> {
         self.spare = base;
     }
 
+    /// Returns the base in which to look for the data at the current position.
+    fn choose_base(&self) -> Option<BaseSnapshot> {
+        let own = self.reader.base_from(&self.position);
+        let later = self.later_base.clone();
+
+        // A base of this timeline may have other writes here than a reset has kept.
+        if self.reader.reset_with_uncommitted_write(&self.position).is_some() { later.or(own) } else { own.or(later) }
+    }
+
     /// Opens the oldest base that is not older than the current position. Returns `None` if there is no usable base.
     pub(super) async fn open_base(&mut self) -> Result<Option<&OpenBase>, AppError> {
-        let Some(access) = &mut self.access else { return Ok(None) };
         // Each round drops one base from the index, so this loop ends.
-        while let Some(base) = self.reader.base_from(&self.position).or_else(|| self.later_base.clone()) {
+        while let Some(base) = self.choose_base() {
+            let Some(access) = &mut self.access else { return Ok(None) };
             if self.opened.as_ref().is_some_and(|open| open.base == base) {
+                self.reader.warn_if_base_is_contested(&base, &self.position);
                 return Ok(self.opened.as_ref());
             }
             self.opened = None;

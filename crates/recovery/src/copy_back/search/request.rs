@@ -278,7 +278,7 @@ impl RepairRequest<'_> {
             None if gap.kind == GapKind::Behind => {
                 "check that a server is recording the archive: quorate status".to_owned()
             }
-            None if gap.kind == GapKind::Diverged => "run this command on the server that was reset".to_owned(),
+            None if gap.kind == GapKind::Diverged => "if another server was reset, try this command there".to_owned(),
             None if gap.kind == GapKind::Late => {
                 let first = gap.first.unwrap_or(gap.last);
                 let start =
