@@ -49,6 +49,9 @@ pub struct ListKeysResponse {
     pub revision: i64,
     /// For a moment, the RFC 3339 time at which `revision` was recorded.
     pub recorded: Option<String>,
+    /// Says why the data of a snapshot or moment may be wrong.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     pub items: Vec<ListedKey>,
     pub has_more: bool,
     /// The number of matching keys on this page and all later pages. For a snapshot, it is only known on the first
@@ -116,6 +119,9 @@ pub struct KeyHistoryResponse {
     pub current: Option<KeyVersion>,
     /// The changes, newest first.
     pub changes: Vec<KeyHistoryEntry>,
+    /// Says why the data of a snapshot or moment may be wrong.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// One change to a key.

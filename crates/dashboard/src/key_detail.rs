@@ -137,6 +137,8 @@ impl ShownKey {
         html! {
             section.answer id="answer" {
                 h1 { span.mono { (breakable(&self.key)) } }
+                (key_source::render_warning(found.warning.as_deref()))
+                (key_source::render_warning(other.and_then(|other| other.warning.as_deref())))
                 p { (sentence) " " a href=(page_link("keys", &self.from, &[("prefix", parent)])) { "Show nearby keys" } }
             }
         }

@@ -141,6 +141,7 @@ fn render_answer(
                 (layout::capitalize(&keys)) @if !prefix.is_empty() { " with the prefix " (render_prefix(from, prefix)) }
                 @if let Some(recorded) = &recorded { " at" @for word in recorded.split(' ') { " " span.nowrap { (word) } } } @else { " in " (key_source::label(from)) }
             }
+            (key_source::render_warning(listed.warning.as_deref()))
             (deletion)
             p {
                 "At revision " (format_revision(listed.revision)) ". "

@@ -70,6 +70,11 @@ pub fn pinned_point(source: &str) -> Option<ArchivePoint> {
     Some(ArchivePoint { timeline: moment.timeline?, revision })
 }
 
+/// Renders the warning about the data of a snapshot or moment, if it has one.
+pub fn render_warning(warning: Option<&str>) -> Markup {
+    html! { @if let Some(warning) = warning { p { span.is.attention { (crate::layout::capitalize(warning)) "." } } } }
+}
+
 pub fn format_recorded(ms: u64) -> String {
     to_utc(ms).format("%Y-%m-%d %H:%M:%S UTC").to_string()
 }

@@ -493,6 +493,13 @@ impl ResolvedBackup {
         dispute.map(|dispute| dispute.to_string())
     }
 
+    /// Returns a warning if a moment may have other writes than a reset has kept. The notes of a fetch include it.
+    #[must_use]
+    pub fn contested_warning(&self) -> Option<String> {
+        let ResolvedData::Moment { reader, point } = &self.data else { return None };
+        reader.contested_note(point)
+    }
+
     /// Returns a warning if the data is from the period that a restore with `--s3-as-of` has left out.
     fn intrusion_note(&self, data: &DataDir) -> Option<String> {
         if self.past_view.is_some() {

@@ -76,7 +76,7 @@ pub(super) struct ListedGap {
 
 /// Warns if the current cluster may lack some of the listed changes, although they are not marked as discarded.
 fn warn_of_previous_cluster(reader: &ArchiveReader, history: &History, list: &ChangeList) {
-    if let Some(note) = reader.contested_note() {
+    if let Some(note) = &list.warning {
         output::print_stderr(&format!("quorate: warning: {note}\n"));
     }
 

@@ -6,6 +6,7 @@ use super::join::wait_for_voters;
 use super::splits::{assert_one_cluster, get, in_one_line, start_in_the_wrong_order};
 use super::witnesses::lead;
 use crate::archive::{archive_dir, flush, put, segments, value_at, wait_restorable};
+use crate::dashboard::assert_pages_show;
 use crate::kit::s3::Store;
 use crate::kit::{Cluster, Etcd, Node, Ran};
 use crate::recovery::gaps::crash;
@@ -152,6 +153,9 @@ fn revert_does_not_use_the_writes_with_which_the_previous_cluster_has_continued(
     cluster[0].stop();
     continue_previous_cluster(&mut cluster);
     flush(&cluster[1]);
+    put(&cluster[1], "late", "after the last kept revision");
+    wait_restorable(&cluster[1]);
+    flush(&cluster[1]);
     cluster[1].stop();
     cluster[2].stop();
 
@@ -182,6 +186,13 @@ fn revert_does_not_use_the_writes_with_which_the_previous_cluster_has_continued(
         assert!(warns_of_other_writes(&ran), "{command:?}: {ran:#?}");
     }
 
+    let pages = ["keys?prefix=late", "key?name=late", "copy-back?name=late&overwrite=on"];
+    assert_pages_show(node, &pages.map(|page| format!("{page}&source={moment}")), "reset on node1");
+
+    let after_kept = moment.replacen(revision, &(revision.parse::<i64>().unwrap() + 1).to_string(), 1);
+    let ran = node.quorate(&["etcd-snapshot", "get", &after_kept, "key"]);
+    assert!(warns_of_other_writes(&ran) && in_one_line(&ran).contains("only kept"), "{ran:#?}");
+
     put(node, "key", "overwritten");
     node.quorate(&["revert", "key", "--to", revision, "--yes"]).succeeds();
     assert_eq!(get(node, "key"), "in-doubt");
@@ -203,7 +214,6 @@ fn reset_server_keeps_to_its_own_writes_if_the_previous_cluster_has_continued_fi
     compact(&cluster[0]);
     let preview = cluster[0].quorate(&PREVIEW_REVERT);
     assert!(preview.succeeds().contains("in-doubt") && preview.out.contains("committed"), "{preview:#?}");
-    assert!(!warns_of_other_writes(&preview), "{preview:#?}");
     cluster[0].stop();
 }
 

@@ -67,6 +67,17 @@ impl Pages {
     }
 }
 
+/// Checks that each of these pages of `node`'s dashboard shows `text`.
+pub fn assert_pages_show(node: &Node, pages: &[String], text: &str) {
+    let Some(browser) = Browser::start() else { return };
+    let dashboard = Pages::open(node, &browser);
+    for page in pages {
+        browser.open("about:blank");
+        browser.open(&format!("{}{page}", dashboard.address));
+        browser.wait("main", text);
+    }
+}
+
 impl Drop for Pages {
     fn drop(&mut self) {
         let _ = kill(Pid::from_raw(self.process.id().cast_signed()), Signal::SIGTERM);

@@ -50,7 +50,7 @@ impl RequestedData {
 
 #[derive(Debug, thiserror::Error)]
 enum RestoreUsageError {
-    #[error("--exclude names {0}, which is not another server of this cluster")]
+    #[error("--exclude names {0}, which this server has not recorded as another member")]
     UnknownNode(String),
     #[error("--new-identity only applies to a server that is not running")]
     NewIdentity,

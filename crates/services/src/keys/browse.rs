@@ -75,6 +75,7 @@ pub async fn list(service: &KeyService, request: ListKeysRequest) -> Result<List
     Ok(ListKeysResponse {
         from: snapshot.key_source(),
         recorded: snapshot.recorded(),
+        warning: snapshot.warning(),
         revision: snapshot.revision,
         items,
         has_more: page.has_more,
@@ -178,6 +179,7 @@ pub async fn history(service: &KeyService, request: KeyHistoryRequest) -> Result
             revision: snapshot.revision,
             current: page.current.as_ref().map(|value| to_version(&key, value)),
             changes: page.events.iter().map(|event| to_history_entry(&key, event)).collect(),
+            warning: snapshot.warning(),
         })
     };
     open_snapshot::open(&service.snapshots, &service.cache, &request.from).await?.read(&service.snapshots, read).await
@@ -199,7 +201,7 @@ async fn live_history(
         before = pair.mod_revision();
         changes.push(to_history_entry(&key, &KeyEvent::Put(from_live(&pair))));
     }
-    Ok(KeyHistoryResponse { from: KeySource::default(), revision, current, changes })
+    Ok(KeyHistoryResponse { from: KeySource::default(), revision, current, changes, warning: None })
 }
 
 fn from_live(pair: &KeyValue) -> SnapshotValue {

@@ -145,6 +145,7 @@ async fn make_available(
         let dispute = resolved.dispute_warning(&locator).await;
         warning = resolved.manifest().and_then(quorate_snapshot::doubt::warning).or(dispute);
     }
+    warning = warning.or(resolved.contested_warning());
 
     let accepts_unopened = purpose == SnapshotPurpose::HandleFile;
     let options = FetchOptions { history: ReplayHistory::Kept, accepts_unopened, ..FetchOptions::default() };

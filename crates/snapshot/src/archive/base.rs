@@ -196,7 +196,7 @@ impl ArchiveReader {
             if let Some(open) = self.open_base(&later, options, progress).await?
                 && open.oldest <= point.revision
             {
-                self.warn_if_base_is_contested(&later, point);
+                self.warn_if_contested(point);
                 return Ok(ArchivedState { file: open.file, revision: Some(point.revision) });
             }
         }

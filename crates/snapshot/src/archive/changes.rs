@@ -141,6 +141,8 @@ pub struct ChangeList {
     pub stopped_at: Option<(i64, u64)>,
     /// True if the search has reached the oldest segment of every timeline.
     pub is_at_start: bool,
+    /// Says why the current cluster may lack some of these changes, although no restore has discarded them.
+    pub warning: Option<String>,
     /// The revisions of each timeline for which the segments have been listed.
     searched: BTreeMap<Timeline, RangeInclusive<i64>>,
 }
@@ -287,9 +289,12 @@ impl ArchiveReader {
         let surplus = list.revisions.len().saturating_sub(filter.limit);
         list.revisions.drain(..surplus);
 
-        let is_uncommitted = |change: &&RevisionChanges| self.reset_with_uncommitted_write(&change.point).is_some();
-        if let Some(change) = list.revisions.iter().rfind(is_uncommitted) {
-            self.warn_if_contested(&change.point);
+        // If any change of a timeline is contested, then so is its newest change.
+        for timeline in &history.past {
+            let newest = list.revisions.iter().rfind(|change| change.point.timeline == *timeline);
+            if let Some(note) = newest.and_then(|change| self.contested_note(&change.point)) {
+                list.warning.get_or_insert(note);
+            }
         }
 
         Ok(ChangeList { has_more: surplus > 0, stopped_at: list.stopped_at.filter(|_| surplus == 0), ..list })

@@ -126,12 +126,6 @@ impl ArchiveReader {
         self.origin.contested = self.origin.contested.take().or(notes.contested);
     }
 
-    /// Returns the warning that a result may have other writes than a reset has kept. [`Self::notes`] includes it.
-    #[must_use]
-    pub fn contested_note(&self) -> Option<&str> {
-        self.origin.contested.as_deref()
-    }
-
     /// Returns the files of all clusters, as far as they have been listed.
     pub(super) fn index(&self) -> &ArchiveIndex {
         &self.catalog.facts.index

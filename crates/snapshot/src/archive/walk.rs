@@ -365,7 +365,7 @@ impl<'a> HistoryWalk<'a> {
         let first = stored.name.first.max(floor + 1);
         let last = self.position.revision;
         if !stored.name.is_provisional() {
-            self.reader.warn_if_contested(&self.position);
+            self.warn_if_uncommitted();
         }
 
         self.latest_ms = segment.revision(first).map_or(self.latest_ms, |oldest| oldest.time.ms);
@@ -376,6 +376,13 @@ impl<'a> HistoryWalk<'a> {
             (access.progress)(self.bytes_read, 0);
         }
         ChangeChunk { timeline: self.position.timeline.clone(), first, last, source: ChunkSource::Segment(segment) }
+    }
+
+    /// Adds a warning if the files of this timeline may have other writes at the position than a reset has kept.
+    fn warn_if_uncommitted(&mut self) {
+        if self.reader.reset_with_uncommitted_write(&self.position).is_some() {
+            self.reader.warn_if_contested(&self.position);
+        }
     }
 
     /// Returns the base that the last chunk was taken from.
@@ -408,7 +415,9 @@ impl<'a> HistoryWalk<'a> {
         while let Some(base) = self.choose_base() {
             let Some(access) = &mut self.access else { return Ok(None) };
             if self.opened.as_ref().is_some_and(|open| open.base == base) {
-                self.reader.warn_if_base_is_contested(&base, &self.position);
+                if base.timeline == self.position.timeline {
+                    self.warn_if_uncommitted();
+                }
                 return Ok(self.opened.as_ref());
             }
             self.opened = None;

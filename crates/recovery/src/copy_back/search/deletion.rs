@@ -252,6 +252,7 @@ pub async fn search(request: &RepairRequest<'_>, options: UndeleteOptions<'_>) -
     let before = objects.as_ref().map_or(before, |objects| objects.before_mark.clone());
     let deletion = objects.as_ref().map_or(deletion, |objects| objects.whole);
     notes.extend(cut_off_notes(reader, &filter, &timeline, &deletion).await);
+    reader.warn_if_contested(&before);
     notes.extend(reader.notes());
 
     // The cascade has taken its objects from the earlier deletions.

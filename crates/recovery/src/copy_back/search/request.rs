@@ -278,7 +278,12 @@ impl RepairRequest<'_> {
             None if gap.kind == GapKind::Behind => {
                 "check that a server is recording the archive: quorate status".to_owned()
             }
-            None if gap.kind == GapKind::Diverged => "if another server was reset, try this command there".to_owned(),
+            None if gap.kind == GapKind::Diverged => {
+                let flag = if self.verb == "undelete" { "--since" } else { "--to" };
+                format!(
+                    "select a moment after the reset with {flag}. If another server was reset, try this command there"
+                )
+            }
             None if gap.kind == GapKind::Late => {
                 let first = gap.first.unwrap_or(gap.last);
                 let start =

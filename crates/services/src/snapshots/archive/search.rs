@@ -262,6 +262,7 @@ async fn list_changes(
         found.extend(list.revisions.into_iter().rev());
         response.has_more = list.has_more || found.len() > MAX_LISTED_REVISIONS;
         response.hidden_changes += list.hidden;
+        response.notes.extend(list.warning.filter(|warning| !response.notes.contains(warning)));
         response.stopped_at = list.stopped_at.map(|(revision, time_ms)| SearchPosition { time_ms, revision });
         if response.has_more || response.stopped_at.is_some() {
             break;
