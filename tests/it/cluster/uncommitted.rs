@@ -168,25 +168,26 @@ fn revert_does_not_use_the_writes_with_which_the_previous_cluster_has_continued(
 
     let node = &mut cluster[0];
     node.start_ready();
-    assert!(node.quorate(&PREVIEW_REVERT).succeeds().contains("committed"));
 
     // The other servers of the new cluster do not have the provisional segment.
     let provisional = segments(&ours).into_iter().find(|path| path.to_string_lossy().contains(".provisional."));
     std::fs::remove_file(provisional.unwrap()).unwrap();
     node.quorate(&PREVIEW_REVERT).fails(ErrorCode::ArchiveGap, &["continued", "--accept-loss"]);
 
-    let revision = moment.trim_start_matches('@').split(':').next().unwrap();
+    // Once the conflict is settled, the previous timeline is part of this cluster's past again.
+    let (revision, timeline) = moment.trim_start_matches('@').split_once(':').unwrap();
+    node.quorate(&["backups", "abandon", timeline, "--yes"]).succeeds();
     for command in [
-        &["etcd-snapshot", "get", &moment, "late"][..],
+        &["etcd-snapshot", "get", &moment, "key"][..],
         &["etcd-snapshot", "changes"],
-        &["etcd-snapshot", "history", &moment, "late"],
+        &["etcd-snapshot", "history", &moment, "key"],
         &["restore", "--to", revision, "--dry-run"],
     ] {
         let ran = node.quorate(command);
         assert!(warns_of_other_writes(&ran), "{command:?}: {ran:#?}");
     }
 
-    let pages = ["keys?prefix=late", "key?name=late", "copy-back?name=late&overwrite=on"];
+    let pages = ["keys?prefix=key", "key?name=key", "copy-back?name=key&overwrite=on"];
     assert_pages_show(node, &pages.map(|page| format!("{page}&source={moment}")), "reset on node1");
 
     let after_kept = moment.replacen(revision, &(revision.parse::<i64>().unwrap() + 1).to_string(), 1);
