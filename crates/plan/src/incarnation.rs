@@ -39,9 +39,21 @@ pub struct Incarnation {
     /// The revision of the data with which the next incarnation began, before any bump.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_revision: Option<i64>,
+    /// True if a backup has replaced the data of this incarnation. Versions before 0.8.0 did not record this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_replaced: bool,
     /// True if an operator has given up this incarnation with an undo.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_undone: bool,
+}
+
+/// The revisions of the member whose data a reset has kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeptRevisions {
+    /// The last revision that the member had applied, and that the cluster had therefore committed.
+    pub applied: i64,
+    /// The last revision in its log.
+    pub kept: i64,
 }
 
 /// How far a restored backup reaches.
@@ -79,6 +91,15 @@ pub fn ended_last(lives: &[Incarnation]) -> impl Iterator<Item = &Incarnation> {
 }
 
 impl Incarnation {
+    /// Returns what was kept of this incarnation, unless it ended with an undo or a restore.
+    #[must_use]
+    pub fn kept_by_reset(&self) -> Option<KeptRevisions> {
+        let applied = self.ended_revision?;
+        let kept = self.next_revision?;
+        let is_reset = !self.is_undone && !self.is_replaced && self.restored.is_none() && applied <= kept;
+        is_reset.then_some(KeptRevisions { applied, kept })
+    }
+
     /// Records the current time as the end of this incarnation, unless an end is already recorded.
     pub fn end_now(&mut self) {
         if self.ended.is_none() {
@@ -149,6 +170,25 @@ pub struct AnnouncedReset {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_reset_keeps_the_revisions_of_an_incarnation() {
+        let ended = |applied, kept| Incarnation { ended_revision: applied, next_revision: kept, ..Default::default() };
+        let reset = ended(Some(8), Some(9));
+
+        for (life, expected) in [
+            (reset.clone(), Some(KeptRevisions { applied: 8, kept: 9 })),
+            (ended(Some(9), Some(9)), Some(KeptRevisions { applied: 9, kept: 9 })),
+            (ended(Some(9), Some(5)), None),
+            (ended(None, Some(9)), None),
+            (ended(Some(8), None), None),
+            (Incarnation { is_undone: true, ..reset.clone() }, None),
+            (Incarnation { is_replaced: true, ..reset.clone() }, None),
+            (Incarnation { restored: Some(RestoredState::default()), ..reset }, None),
+        ] {
+            assert_eq!(life.kept_by_reset(), expected, "{life:?}");
+        }
+    }
 
     #[test]
     fn a_clock_that_is_set_later_does_not_move_the_end_of_a_life() {

@@ -67,17 +67,16 @@ async fn store(
     }
 }
 
-/// Returns the last revision that the previous cluster is known to have committed, if the reset in `report` has kept
-/// later revisions.
+/// Returns the last revision that the reset in `report` has kept, and that is known to be committed.
 pub(crate) fn last_committed_revision(report: &RecoveryReport) -> Option<i64> {
+    let (kept, _) = report.revision?;
+
     // No other member can overwrite the log of a single member.
     if report.members_before <= 1 {
-        return None;
+        return Some(kept);
     }
 
-    let (kept, _) = report.revision?;
-    let applied = report.applied_revision.unwrap_or(0);
-    (applied < kept).then_some(applied)
+    Some(report.applied_revision.unwrap_or(0).min(kept))
 }
 
 /// Archives the revisions that the reset in `journal` has kept. No etcd may be running on the new data.

@@ -171,6 +171,7 @@ impl RecoveryOperation<'_> {
         if let Some(ended) = lives.last_mut().filter(|life| life.cluster_id == before.cluster_id) {
             ended.ended_revision = Some(database_revision(self.data)).filter(|revision| *revision > 0);
             ended.is_undone = self.options.action.is_undo();
+            ended.is_replaced = snapshot.is_some() && !ended.is_undone;
         }
         Ok(lives)
     }

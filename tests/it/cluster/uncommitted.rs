@@ -84,10 +84,10 @@ fn compact(node: &Node) {
     node.etcdctl(&["compact", "--physical", &put(node, "other", "1").to_string()]);
 }
 
-/// Checks whether a command has warned that the previous cluster has archived the revision of the uncommitted write.
+/// Checks whether a command has warned that its result is from the cluster before the reset.
 fn warns_of_other_writes(ran: &Ran) -> bool {
     ran.succeeds();
-    in_one_line(ran).contains("reset on node1")
+    in_one_line(ran).contains("before a reset")
 }
 
 #[test]
@@ -145,14 +145,33 @@ fn keys_can_be_repaired_across_the_uncommitted_write_on_every_server() {
     cluster[0].stop();
 }
 
-#[test]
-fn revert_does_not_use_the_writes_with_which_the_previous_cluster_has_continued() {
-    let mut cluster = reset_with_an_uncommitted_write(Cluster::joining(&Etcd::usual(), 3));
-    let moment = serve_uncommitted_write(&mut cluster);
+/// Reverts `key` to `moment`, and returns the value that it then has.
+fn value_after_revert(node: &Node, moment: &str) -> String {
+    put(node, "key", "overwritten");
+    node.quorate(&["revert", "key", "--to", moment, "--yes"]).succeeds();
+    get(node, "key")
+}
+
+/// Checks that no command takes `revision` from the previous cluster, unless its timeline is named.
+fn assert_bare_revision_is_refused(node: &Node, revision: &str) {
+    let moment = format!("@{revision}");
+    for command in [
+        &["etcd-snapshot", "get", &moment, "key"][..],
+        &["restore", "--to", revision, "--dry-run"],
+        &["etcd", "snapshot-restore", "--name", &moment, "--yes"],
+    ] {
+        node.quorate(command).fails(ErrorCode::SnapshotAmbiguous, &[&format!("{moment}:")]);
+    }
+}
+
+/// Lets the previous cluster continue after the reset, and starts node1 with the segments of both clusters. Returns the
+/// moment of the uncommitted write.
+fn start_with_both_archives(cluster: &mut Cluster) -> String {
+    let moment = serve_uncommitted_write(cluster);
     compact(&cluster[0]);
     cluster[0].stop();
-    continue_previous_cluster(&mut cluster);
-    flush(&cluster[1]);
+
+    continue_previous_cluster(cluster);
     put(&cluster[1], "late", "after the last kept revision");
     wait_restorable(&cluster[1]);
     flush(&cluster[1]);
@@ -166,38 +185,110 @@ fn revert_does_not_use_the_writes_with_which_the_previous_cluster_has_continued(
         std::fs::copy(&segment, ours.join(segment.strip_prefix(&theirs).unwrap())).unwrap();
     }
 
+    cluster[0].start_ready();
+    moment
+}
+
+fn assert_revert_undoes_the_uncommitted_write(node: &Node) {
+    let preview = node.quorate(&PREVIEW_REVERT);
+    assert!(preview.succeeds().contains("in-doubt") && preview.out.contains("committed"), "{preview:#?}");
+    assert!(!warns_of_other_writes(&preview), "{preview:#?}");
+}
+
+#[test]
+fn only_a_named_timeline_selects_the_writes_with_which_the_previous_cluster_has_continued() {
+    let mut cluster = reset_with_an_uncommitted_write(Cluster::joining(&Etcd::usual(), 3));
+    let moment = start_with_both_archives(&mut cluster);
+    let (revision, timeline) = moment.trim_start_matches('@').split_once(':').unwrap();
     let node = &mut cluster[0];
-    node.start_ready();
+
+    assert_revert_undoes_the_uncommitted_write(node);
+    assert_eq!(value_at(node, &moment, "key"), "committed");
+
+    // The commands that quorate suggests must not select the other side either.
+    let preview = node.quorate(&PREVIEW_REVERT);
+    assert!(!in_one_line(&preview).contains(timeline) && !preview.out.contains(timeline), "{preview:#?}");
 
     // The other servers of the new cluster do not have the provisional segment.
-    let provisional = segments(&ours).into_iter().find(|path| path.to_string_lossy().contains(".provisional."));
-    std::fs::remove_file(provisional.unwrap()).unwrap();
-    node.quorate(&PREVIEW_REVERT).fails(ErrorCode::ArchiveGap, &["continued", "--accept-loss"]);
+    let mut files = segments(&archive_dir(node)).into_iter();
+    std::fs::remove_file(files.find(|path| path.to_string_lossy().contains(".provisional.")).unwrap()).unwrap();
+    assert_revert_undoes_the_uncommitted_write(node);
+    node.quorate(&["undelete", "deleted", "--yes"]).succeeds();
+    assert_eq!(get(node, "deleted"), "value");
 
     // Once the conflict is settled, the previous timeline is part of this cluster's past again.
-    let (revision, timeline) = moment.trim_start_matches('@').split_once(':').unwrap();
     node.quorate(&["backups", "abandon", timeline, "--yes"]).succeeds();
+    let after_kept = (revision.parse::<i64>().unwrap() + 1).to_string();
+    assert_bare_revision_is_refused(node, revision);
+    assert_bare_revision_is_refused(node, &after_kept);
+
     for command in [
         &["etcd-snapshot", "get", &moment, "key"][..],
+        &["etcd-snapshot", "get", &format!("@{after_kept}:{timeline}"), "key"],
         &["etcd-snapshot", "changes"],
         &["etcd-snapshot", "history", &moment, "key"],
-        &["restore", "--to", revision, "--dry-run"],
+        &["restore", "--to", &moment, "--dry-run"],
     ] {
         let ran = node.quorate(command);
         assert!(warns_of_other_writes(&ran), "{command:?}: {ran:#?}");
     }
 
     let pages = ["keys?prefix=key", "key?name=key", "copy-back?name=key&overwrite=on"];
-    assert_pages_show(node, &pages.map(|page| format!("{page}&source={moment}")), "reset on node1");
+    assert_pages_show(node, &pages.map(|page| format!("{page}&source={moment}")), "before a reset");
 
-    let after_kept = moment.replacen(revision, &(revision.parse::<i64>().unwrap() + 1).to_string(), 1);
-    let ran = node.quorate(&["etcd-snapshot", "get", &after_kept, "key"]);
-    assert!(warns_of_other_writes(&ran) && in_one_line(&ran).contains("only kept"), "{ran:#?}");
+    assert_eq!(value_after_revert(node, revision), "in-doubt");
+    assert_eq!(value_after_revert(node, &after_kept), "in-doubt");
+    assert_eq!(value_after_revert(node, moment.trim_start_matches('@')), "committed");
 
-    put(node, "key", "overwritten");
-    node.quorate(&["revert", "key", "--to", revision, "--yes"]).succeeds();
-    assert_eq!(get(node, "key"), "in-doubt");
     node.stop();
+    node.run_server_with(&["--cluster-reset", &format!("--cluster-reset-restore-path=@{revision}")])
+        .fails(ErrorCode::SnapshotAmbiguous, &[&moment]);
+}
+
+#[test]
+fn reset_record_without_the_committed_revision_protects_the_same_revisions() {
+    let mut cluster = reset_with_an_uncommitted_write(Cluster::joining(&Etcd::usual(), 3));
+
+    // Version 0.7.0 did not write this field.
+    let path = cluster[0].server_dir().join("timeline.json");
+    let mut served: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    served["origin"].as_object_mut().unwrap().remove("committed").unwrap();
+    std::fs::write(&path, served.to_string()).unwrap();
+
+    let moment = start_with_both_archives(&mut cluster);
+    let (revision, timeline) = moment.trim_start_matches('@').split_once(':').unwrap();
+    let node = &mut cluster[0];
+    assert_revert_undoes_the_uncommitted_write(node);
+
+    node.quorate(&["backups", "abandon", timeline, "--yes"]).succeeds();
+    assert_bare_revision_is_refused(node, revision);
+    assert_eq!(value_after_revert(node, revision), "in-doubt");
+    node.stop();
+}
+
+#[test]
+fn rejoined_server_without_the_record_of_a_reset_does_not_select_its_own_discarded_writes() {
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3);
+    leave_an_uncommitted_write(&mut cluster);
+    continue_previous_cluster(&mut cluster);
+    flush(&cluster[1]);
+    cluster[1].stop();
+    cluster[2].stop();
+
+    reset(&cluster[0]);
+    let moment = serve_uncommitted_write(&mut cluster);
+    let (revision, _) = moment.trim_start_matches('@').split_once(':').unwrap();
+    cluster[1].run_server_with(&["--rejoin", "--yes"]).succeeds();
+    cluster[1].start();
+    wait_for_voters(&cluster[0], 2);
+    cluster[1].wait_ready();
+    wait_restorable(&cluster[1]);
+
+    assert_bare_revision_is_refused(&cluster[1], revision);
+    assert_eq!(value_at(&cluster[1], &moment, "key"), "committed");
+    assert_eq!(value_after_revert(&cluster[1], revision), "in-doubt");
+    cluster[1].stop();
+    cluster[0].stop();
 }
 
 #[test]
@@ -213,8 +304,7 @@ fn reset_server_keeps_to_its_own_writes_if_the_previous_cluster_has_continued_fi
     reset(&cluster[0]);
     serve_uncommitted_write(&mut cluster);
     compact(&cluster[0]);
-    let preview = cluster[0].quorate(&PREVIEW_REVERT);
-    assert!(preview.succeeds().contains("in-doubt") && preview.out.contains("committed"), "{preview:#?}");
+    assert_revert_undoes_the_uncommitted_write(&cluster[0]);
     cluster[0].stop();
 }
 

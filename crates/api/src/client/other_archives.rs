@@ -60,8 +60,6 @@ pub async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilte
     let mut request = ArchiveSearchRequest::default();
     match gap.kind {
         GapKind::Missing | GapKind::Behind => {}
-        // Their windows do not show whose writes they have.
-        GapKind::Diverged => return Vec::new(),
         GapKind::Start => request.changes = Some(ChangeQuery { to_ms: Some(gap.to_ms), ..change_query(filter) }),
         GapKind::Late => {
             request.moment = Some(Moment::exact(gap.timeline.clone(), gap.last).to_string());
@@ -74,7 +72,7 @@ pub async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilte
         match gap.kind {
             GapKind::Late => response.changes.first().is_some_and(|change| !change.is_late),
             GapKind::Start => !response.changes.is_empty() && windows.any(|one| one.from_ms + 1000 < gap.to_ms),
-            GapKind::Missing | GapKind::Behind | GapKind::Diverged => windows.any(|one| {
+            GapKind::Missing | GapKind::Behind => windows.any(|one| {
                 one.last_revision >= gap.last
                     && gap.first.map_or(one.from_ms + 1000 < gap.to_ms, |first| one.first_revision < first)
             }),

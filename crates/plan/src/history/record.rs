@@ -68,7 +68,7 @@ pub struct TimelineRecord {
     /// The point that the timeline's data came from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<ArchivePoint>,
-    /// The last revision that the parent's cluster is known to have committed, if a reset has kept later revisions.
+    /// After a reset, the last kept revision that the parent's cluster is known to have committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub committed: Option<i64>,
     /// The timelines that this timeline claims to replace, each with its final revision.
@@ -149,13 +149,6 @@ impl TimelineRecord {
         }
     }
 
-    /// Checks whether this reset has kept a write at `point` that the previous cluster may never have committed.
-    #[must_use]
-    pub fn has_uncommitted_write_at(&self, point: &ArchivePoint) -> bool {
-        let (Some(kept), Some(committed)) = (&self.parent, self.committed) else { return false };
-        kept.timeline == point.timeline && committed < point.revision && point.revision <= kept.revision
-    }
-
     /// Returns the record that carries `mark`. It is the same on every server. Its reason keeps earlier versions from
     /// drawing any conclusion from it.
     #[must_use]
@@ -208,27 +201,4 @@ pub struct KnownRecord {
     pub id: String,
     pub record: TimelineRecord,
     pub trust: Trust,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::history::fixtures::{point, timeline};
-
-    #[test]
-    fn uncommitted_writes_lie_between_the_committed_and_the_kept_revision() {
-        for (committed, asked, expected) in [
-            (Some(7), point("a", 7), false),
-            (Some(7), point("a", 8), true),
-            (Some(7), point("a", 9), true),
-            (Some(7), point("a", 10), false),
-            (Some(7), point("b", 8), false),
-            (None, point("a", 9), false),
-        ] {
-            let mut reset = TimelineRecord::new(timeline("b"), RecordReason::Reset, "node1", 0);
-            reset.parent = Some(point("a", 9));
-            reset.committed = committed;
-            assert_eq!(reset.has_uncommitted_write_at(&asked), expected, "{committed:?}, {asked}");
-        }
-    }
 }

@@ -26,7 +26,7 @@ pub struct DataOrigin {
     pub cluster_id: Option<String>,
     pub reason: RecordReason,
     pub parent: Option<ArchivePoint>,
-    /// The last revision that the parent's cluster is known to have committed, if a reset has kept later revisions.
+    /// After a reset, the last kept revision that the parent's cluster is known to have committed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub committed: Option<i64>,
     /// The end of the parent's history, if the restore has looked it up.

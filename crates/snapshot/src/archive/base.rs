@@ -150,26 +150,17 @@ impl ArchiveReader {
 
     /// Returns the later bases whose history may have `point`, in the order in which to try them before a replay.
     fn bases_before_replay(&self, point: &ArchivePoint) -> Vec<BaseSnapshot> {
-        let can_replay = choose_base(self.index(), point).is_some();
-        let mut bases = Vec::new();
-        if !can_replay {
-            bases.extend(self.base_from(point));
+        if choose_base(self.index(), point).is_some() {
+            return Vec::new();
         }
 
-        let Some((reset, kept_revision)) = self.reset_that_kept(point) else { return bases };
-        let start = ArchivePoint { timeline: reset.timeline.clone(), revision: point.revision };
-        let Some(after_reset) = self.base_from(&start) else { return bases };
+        // Only the server that was reset has all of the kept revisions in segments.
+        let reset = self.reset_boundary(&point.timeline).filter(|reset| point.revision <= reset.kept);
+        let same_data = reset.filter(|_| self.contesting_reset(point).is_none());
+        let start = same_data.map(|reset| ArchivePoint { timeline: reset.successor, revision: point.revision });
+        let after_reset = start.and_then(|start| self.base_from(&start));
 
-        let previous = self.catalog.graph.summary(&point.timeline);
-        if previous.last_revision > kept_revision || previous.last_ms > reset.time_ms {
-            // The previous cluster has continued, and may have put other writes at the reset's last revisions.
-            bases.insert(0, after_reset);
-        } else if !can_replay {
-            // Only the server that was reset has all of those revisions in segments.
-            bases.push(after_reset);
-        }
-
-        bases
+        self.base_from(point).into_iter().chain(after_reset).collect()
     }
 
     /// Verifies and opens `base`. Returns `None` if it is damaged. This blocks.

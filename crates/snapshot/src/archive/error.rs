@@ -17,6 +17,12 @@ pub enum ArchiveError {
     Outdated { moment: String, snapshot: String, nearest: Box<NearestWindows> },
     #[error("revision {revision} exists on several timelines, because the cluster was restored or went back")]
     Ambiguous { revision: i64, timelines: Vec<Timeline> },
+    #[error(
+        "revision {} can only be restored from before a reset, and the current cluster may have other data at that \
+         revision",
+        .0.revision
+    )]
+    BeforeReset(ArchivePoint),
     #[error("{moment} is ambiguous, because {why}")]
     AmbiguousTime { moment: String, why: String, choices: Vec<String> },
     #[error("this lookup needs more than {0} segments, because the snapshots around it are too far apart")]
@@ -56,6 +62,10 @@ diagnostic! { ArchiveError {
     Self::Ambiguous { revision, timelines } => SnapshotAmbiguous(
         "use {}. To see when each timeline was written, run: quorate etcd-snapshot changes --windows",
         timelines.iter().map(|timeline| format!("@{revision}:{timeline}")).collect::<Vec<_>>().join(" or ")
+    ),
+    Self::BeforeReset(point) => SnapshotAmbiguous(
+        "to use the data of the cluster before the reset, name its timeline: {point}. To list the other moments, run: \
+         quorate etcd-snapshot changes --windows"
     ),
     Self::AmbiguousTime { choices, .. } => SnapshotAmbiguous(
         "use {}. To find another revision, run: quorate etcd-snapshot changes", choices.join(" or ")

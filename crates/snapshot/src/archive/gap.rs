@@ -16,8 +16,6 @@ pub enum GapKind {
     Start,
     /// The revisions were recorded late, so their times are unknown.
     Late,
-    /// A reset has kept other writes than the previous cluster has continued with.
-    Diverged,
 }
 
 /// A range of revisions on one timeline.
@@ -49,10 +47,6 @@ impl fmt::Display for HistoryGap {
             GapKind::Behind if self.from_ms == 0 => write!(f, "the archive has nothing of the running cluster yet"),
             GapKind::Behind => write!(f, "the archive ends at {from}, and lacks etcd's newer changes"),
             GapKind::Start => write!(f, "the archive of the current data only goes back to {to}"),
-            GapKind::Diverged => write!(
-                f,
-                "the cluster from before the reset has continued, and has archived other writes for {revisions}"
-            ),
             GapKind::Late => write!(f, "the archive only shows that {revisions} happened at some time {period}"),
         }
     }

@@ -83,8 +83,8 @@ impl ArchiveReader {
         Ok(if is_in_past(moment) { self.catalog.graph.with_shared_past(history) } else { history })
     }
 
-    /// Fails if a copy of the cluster may have written `point`, or if the operator has abandoned it. Every point that
-    /// `moment` selects must pass this check, however it was found.
+    /// Fails if a copy of the cluster may have written `point`, if the operator has abandoned it, or if a reset has
+    /// reused its revision. Every point that `moment` selects must pass this check, however it was found.
     pub async fn check_point(
         &mut self,
         moment: &Moment,
@@ -112,6 +112,11 @@ impl ArchiveReader {
         }
 
         if let ArchivePosition::Revision(_) = moment.position {
+            if moment.timeline.is_none() && self.counterpart_after_reset(point).is_some() {
+                return Err(ArchiveError::BeforeReset(point.clone()).into());
+            }
+
+            self.keep_previous_side(point);
             Box::pin(self.catalog.keep_branch_of(point)).await
         } else {
             Box::pin(self.catalog.refuse_mixed(point)).await

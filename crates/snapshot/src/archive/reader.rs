@@ -8,12 +8,14 @@ use std::collections::BTreeSet;
 use quorate_base::error::{AppError, ErrorCode, ErrorReport};
 use quorate_base::job::blocking;
 use quorate_base::text::escape_control;
+use quorate_etcd::cluster::record_file;
 use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
 use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::archive::resolve::{ArchivePoint, NearestWindows, choose_base, nearest_to_revision};
 use quorate_plan::authenticity::SignatureState;
 use quorate_plan::history::choose::HistoryChoice;
 use quorate_plan::history::graph::History;
+use quorate_plan::incarnation::Incarnation;
 
 use crate::archive::damage::SegmentInspector;
 use crate::archive::error::ArchiveError;
@@ -81,6 +83,8 @@ pub struct ArchiveReader {
     /// The segments in the bucket that were known to be damaged when it was listed.
     damaged: BTreeSet<SegmentName>,
     inspector: SegmentInspector,
+    /// The earlier incarnations of this server's cluster.
+    pub(super) incarnations: Vec<Incarnation>,
 }
 
 impl ArchiveReader {
@@ -92,10 +96,16 @@ impl ArchiveReader {
             catalog.require_all_stores()?;
         }
 
+        // An unreadable record must not prevent a restore.
+        let record = record_file::load(&locator.data).ok().flatten().unwrap_or_default();
+        let is_served = catalog.viewer.timeline.as_ref().is_some_and(|own| own.cluster_id == record.cluster_id);
+        let incarnations = if is_served { record.lives } else { Vec::new() };
+
         // A moment is exact or refused, so a damaged segment is tried like any other, instead of ending the archive.
         Ok(Self {
             damaged: std::mem::take(&mut catalog.facts.damaged),
             inspector: SegmentInspector::new(catalog.recorded_damage.segments().collect()),
+            incarnations,
             catalog,
             unusable: Vec::new(),
             has_damage: false,
@@ -306,8 +316,7 @@ impl ArchiveReader {
     /// those may have the exact times. Returns whether it has.
     pub(super) fn drop_if_late(&mut self, stored: &StoredSegment, segment: &Segment) -> bool {
         let name = &stored.name;
-        // Other servers may have other writes at the revisions of a provisional segment.
-        if name.is_provisional() || !segment.revisions().any(|revision| revision.time.is_late) {
+        if !segment.revisions().any(|revision| revision.time.is_late) {
             return false;
         }
 

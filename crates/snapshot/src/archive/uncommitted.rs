@@ -1,86 +1,143 @@
 //! Finds the revisions that may have different writes before and after a reset.
 //!
-//! A reset keeps one member's whole log, including entries that the previous cluster may never have committed. If that
-//! cluster has continued, or was ahead of the member, its archive has writes that the current data lacks.
+//! A reset keeps one member's whole log, including entries that the previous cluster may never have committed, and does
+//! not bump the revision. If that cluster has continued, or was ahead of the member, its archive has other writes than
+//! the current cluster at the same revisions. A revision without a timeline never selects those writes.
 
-use quorate_base::text::escape_control;
+use quorate_plan::archive::index::StoredSegment;
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
+use quorate_plan::history::graph::History;
 use quorate_plan::history::record::TimelineRecord;
+use quorate_plan::incarnation::Incarnation;
 
 use crate::archive::reader::{ArchiveReader, OriginNotes};
 
+/// How much of a timeline a reset in this cluster's past has kept.
+#[derive(Clone, Debug)]
+pub(super) struct ResetBoundary {
+    /// The last revision that is known to be the same on both sides.
+    pub committed: i64,
+    /// The last revision that the reset has kept.
+    pub kept: i64,
+    /// The server that was reset, if the reset's record is available.
+    node: Option<String>,
+    /// A timeline whose data descends from the reset.
+    pub successor: Timeline,
+}
+
+impl ResetBoundary {
+    /// Checks whether `segment` is known to have the writes that the reset has kept.
+    pub(super) fn has_written(&self, segment: &StoredSegment) -> bool {
+        self.node.as_deref() == Some(segment.name.node())
+    }
+}
+
 impl ArchiveReader {
-    /// Returns the reset in this cluster's past that has kept the data of `previous`, and the last revision it kept.
-    fn reset_of(&self, previous: &Timeline) -> Option<(&TimelineRecord, i64)> {
+    fn served_history(&self) -> Option<History> {
+        match &self.catalog.viewer.timeline {
+            Some(served) => Some(self.catalog.graph.history(served)),
+            None => self.catalog.choice.chosen().cloned(),
+        }
+    }
+
+    /// Returns the record of the reset among the ancestors of `own` that has kept the data of `previous`.
+    fn reset_after(&self, previous: &Timeline, own: &History) -> Option<&TimelineRecord> {
         let graph = &self.catalog.graph;
-        let own = match &self.catalog.viewer.timeline {
-            Some(served) => graph.history(served),
-            None => self.catalog.choice.chosen()?.clone(),
-        };
 
         // The past also has resets that were abandoned, and the cluster's data did not come from those.
         let ancestors = graph.ancestry(&own.head, &own.past);
         let later = own.past.iter().take_while(|timeline| *timeline != previous);
-        for timeline in later.filter(|timeline| ancestors.contains(timeline)) {
-            if let Some(reset) = self.reset_record(timeline)
-                && let Some(kept) = graph.parent(timeline)
-                && kept.timeline == *previous
-            {
-                return Some((reset, kept.revision));
-            }
+        let mut resets = later.filter(|one| ancestors.contains(one)).filter_map(|one| self.reset_record(one));
+        resets.find(|reset| reset.parent.as_ref().is_some_and(|kept| kept.timeline == *previous))
+    }
+
+    /// Returns how much of `previous` this cluster has kept, if a reset has ended that timeline.
+    pub(super) fn reset_boundary(&self, previous: &Timeline) -> Option<ResetBoundary> {
+        let graph = &self.catalog.graph;
+        let own = self.served_history()?;
+
+        // Every server learns of earlier resets when it joins, including resets that version 0.7.0 has recorded.
+        let life = self.incarnations.iter().rfind(|life| life.cluster_id == previous.cluster_id);
+        let remembered = life.and_then(Incarnation::kept_by_reset);
+
+        if let Some(reset) = self.reset_after(previous, &own) {
+            let kept = reset.parent.as_ref()?.revision;
+            let applied = remembered.filter(|range| range.kept == kept).map(|range| range.applied);
+            let committed = reset.committed.or(applied).unwrap_or(kept);
+            let node = Some(reset.node.clone());
+            return Some(ResetBoundary { committed, kept, node, successor: reset.timeline.clone() });
         }
 
-        None
-    }
-
-    /// Returns the reset in this cluster's past that has kept the revision at `point`, and the last revision it kept.
-    pub(super) fn reset_that_kept(&self, point: &ArchivePoint) -> Option<(&TimelineRecord, i64)> {
-        self.reset_of(&point.timeline).filter(|(_, kept)| point.revision <= *kept)
-    }
-
-    /// Returns the reset in this cluster's past that has kept a write at `point` that may not have been committed.
-    pub(super) fn reset_with_uncommitted_write(&self, point: &ArchivePoint) -> Option<&TimelineRecord> {
-        // A walk asks for every segment, and the records are much faster to search than the history.
-        if !self.catalog.facts.records.iter().any(|known| known.record.has_uncommitted_write_at(point)) {
+        // Without a bucket, only the server that was reset has the record. If another record names the cluster as its
+        // parent, the current data has come from there instead.
+        let mut parents = own.past.iter().filter_map(|timeline| graph.parent(timeline));
+        let is_parent = parents.any(|parent| parent.timeline.cluster_id == previous.cluster_id);
+        if is_parent || own.head.cluster_id == previous.cluster_id {
             return None;
         }
 
-        let (reset, _) = self.reset_that_kept(point)?;
-        reset.has_uncommitted_write_at(point).then_some(reset)
+        let range = remembered?;
+        Some(ResetBoundary { committed: range.applied, kept: range.kept, node: None, successor: own.head })
+    }
+
+    /// Returns the reset whose data may differ from the archive's data at `point`.
+    pub(super) fn contesting_reset(&self, point: &ArchivePoint) -> Option<ResetBoundary> {
+        let reset = self.reset_boundary(&point.timeline).filter(|reset| reset.committed < point.revision)?;
+        if point.revision > reset.kept {
+            return Some(reset);
+        }
+
+        let files = self.catalog.seen();
+        let has_other_segment = files
+            .segments_of(&point.timeline)
+            .any(|segment| segment.name.last > reset.committed && !reset.has_written(segment));
+        let has_later_base = files.bases_of(&point.timeline).any(|base| base.revision > reset.committed);
+        (has_other_segment || has_later_base).then_some(reset)
+    }
+
+    /// Returns the point at which this cluster has the same revision as `point`, if it may have other data there.
+    #[must_use]
+    pub fn counterpart_after_reset(&self, point: &ArchivePoint) -> Option<ArchivePoint> {
+        let revision = point.revision;
+        let reset = self.contesting_reset(point)?;
+        let has_reached = |timeline: &Timeline| revision <= self.catalog.graph.summary(timeline).last_revision;
+
+        if revision <= reset.kept || has_reached(&reset.successor) {
+            return Some(ArchivePoint { timeline: reset.successor, revision });
+        }
+
+        let timeline = self.served_history()?.head;
+        has_reached(&timeline).then_some(ArchivePoint { timeline, revision })
+    }
+
+    /// Drops the provisional segments if the previous cluster has archived `point` itself, so that a moment which names
+    /// its timeline has the same data on every server.
+    pub(super) fn keep_previous_side(&mut self, point: &ArchivePoint) {
+        let Some(reset) = self.contesting_reset(point) else { return };
+
+        let is_archived = self
+            .index()
+            .segments_of(&point.timeline)
+            .any(|segment| segment.name.contains(point.revision) && !reset.has_written(segment));
+        if is_archived {
+            let segments = &mut self.catalog.facts.index.segments;
+            segments.retain(|segment| segment.name.timeline != point.timeline || !segment.name.is_provisional());
+        }
     }
 
     /// Returns a warning if the data at `point` may have other writes than a reset has kept.
     #[must_use]
     pub fn contested_note(&self, point: &ArchivePoint) -> Option<String> {
-        let (reset, kept) = self.reset_of(&point.timeline)?;
-        let node = escape_control(&reset.node);
+        let ResetBoundary { committed, kept, .. } = self.contesting_reset(point)?;
+        let ArchivePoint { timeline, revision } = point;
 
-        // The current cluster may have used these revisions for its own writes.
-        if point.revision > kept {
-            return Some(format!(
-                "the reset on {node} has only kept the data up to revision {kept}. Revision {} is from the cluster \
-                 before that reset, on timeline {}, so this result has writes that the current cluster never had",
-                point.revision, point.timeline
-            ));
-        }
-
-        let committed = reset.committed.filter(|_| reset.has_uncommitted_write_at(point))?;
-
-        // The segments of the server that was reset have the same writes as its data.
-        let files = self.catalog.seen();
-        let has_other_segment = files
-            .segments_of(&point.timeline)
-            .any(|segment| segment.name.last > committed && segment.name.node() != reset.node);
-        let has_later_base = files.bases_of(&point.timeline).any(|base| base.revision > committed);
-        if !has_other_segment && !has_later_base {
-            return None;
-        }
-
-        Some(format!(
-            "the reset on {node} has kept writes after revision {committed} that may not have been committed. Other \
-             servers may have archived different writes at those revisions, and this result can be from either side"
-        ))
+        let consequence = if *revision > kept {
+            format!("The reset has only kept the data up to revision {kept}")
+        } else {
+            format!("The reset may have kept other writes after revision {committed}")
+        };
+        Some(format!("revision {revision} of {timeline} is from the cluster before a reset. {consequence}"))
     }
 
     /// Adds the [`Self::contested_note`] for `point` to the notes.

@@ -14,7 +14,6 @@ use quorate_plan::archive::clock::CLOCK_TOLERANCE_MS;
 use quorate_plan::archive::index::{BaseSnapshot, StoredSegment};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
-use quorate_plan::history::record::TimelineRecord;
 
 use crate::archive::base::{BaseHistory, OpenBase};
 use crate::archive::changes::ChangeFilter;
@@ -22,6 +21,7 @@ use crate::archive::gap::{GapKind, HistoryGap};
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
 use crate::archive::restore::{ReplayOptions, ReplayProgress};
 use crate::archive::segment::{ArchivedRevision, RevisionDigest, RevisionTime, Segment, SegmentFault};
+use crate::archive::uncommitted::ResetBoundary;
 use crate::catalog::Catalog;
 
 /// The number of timelines that a walk follows. Forged records could otherwise lead it in a circle.
@@ -101,6 +101,8 @@ pub(super) struct HistoryWalk<'a> {
     fetched: Vec<(StoredSegment, Result<Vec<u8>, SegmentFault>)>,
     /// The start of the interval that was listed last.
     listed_from: Option<ArchivePoint>,
+    /// The reset that has ended the current timeline, unless the filter names that timeline.
+    reset: Option<ResetBoundary>,
     /// The oldest base of the timelines that the walk has left.
     later_base: Option<BaseSnapshot>,
     opened: Option<OpenBase>,
@@ -154,6 +156,7 @@ impl<'a> HistoryWalk<'a> {
             planned: Vec::new(),
             fetched: Vec::new(),
             listed_from: None,
+            reset: None,
             later_base: None,
             opened: None,
             spare: None,
@@ -193,7 +196,11 @@ impl<'a> HistoryWalk<'a> {
         let until_ms = *self.filter.times.end();
         let intervals = self.reader.catalog.intervals(&point.timeline);
         let revision = point.revision.min(*self.filter.revisions.end()).min(intervals.last_before(until_ms));
+
+        let is_named = self.filter.timeline.as_ref() == Some(&point.timeline);
+        self.reset = self.reader.reset_boundary(&point.timeline).filter(|_| !is_named);
         self.position.timeline = point.timeline;
+
         let is_later = self.began_ms() > until_ms.saturating_add(CLOCK_TOLERANCE_MS);
         self.jump_to(if is_later { revision.min(self.floor()) } else { revision });
     }
@@ -214,13 +221,7 @@ impl<'a> HistoryWalk<'a> {
             }
 
             if self.position.revision <= self.floor() {
-                let reset = self.reader.reset_record(&self.position.timeline).cloned();
                 self.leave_timeline();
-                if let Some(reset) = reset
-                    && let Some(gap) = Box::pin(self.find_divergence(&reset)).await?
-                {
-                    return Ok(Some(WalkStep::Gap(gap)));
-                }
             } else if let Some(size) = Box::pin(self.announce_segment()).await? {
                 return Ok(Some(WalkStep::Upcoming(size)));
             } else if let Some(chunk) = Box::pin(self.next_segment()).await? {
@@ -240,37 +241,21 @@ impl<'a> HistoryWalk<'a> {
         self.offered_at.replace(self.position.clone()).as_ref() != Some(&self.position)
     }
 
-    /// Returns a gap if the timeline that the walk has just entered has other writes than `reset` has kept. That
-    /// happens if the reset has kept an uncommitted write, and the previous cluster has continued.
-    async fn find_divergence(&mut self, reset: &TimelineRecord) -> Result<Option<HistoryGap>, AppError> {
-        let timeline = self.position.timeline.clone();
-        let base = self.later_base.clone().filter(|base| base.timeline == reset.timeline && base.timeline != timeline);
-        let Some((base, access)) = base.zip(self.access.as_mut()) else { return Ok(None) };
+    /// Returns the reset that has kept the revision at the position, if the previous cluster may not have committed it.
+    /// Other servers' files may have other writes there, so the walk does not use them.
+    fn uncommitted(&self) -> Option<&ResetBoundary> {
+        self.reset.as_ref().filter(|reset| (reset.committed + 1..=reset.kept).contains(&self.position.revision))
+    }
 
-        // The segments of the server that was reset have the same writes as its data.
-        let last = self.position.revision.min(self.reader.index().last_revision(&timeline).unwrap_or(0));
-        let point = ArchivePoint { timeline: timeline.clone(), revision: last };
-        let stored = self.reader.find_segment(&point).await?;
-        let Some(stored) = stored.filter(|stored| stored.name.node() != reset.node) else { return Ok(None) };
-
-        let Some(segment) = self.reader.read_or_discard(&stored).await? else { return Ok(None) };
-        let Some(archived) = segment.revision(last) else { return Ok(None) };
-
-        // The walk may need this base next, so it stays open.
-        if self.opened.as_ref().is_none_or(|open| open.base != base) {
-            self.opened = None;
-            self.opened = match self.spare.take_if(|spare| spare.base == base) {
-                Some(spare) => Some(spare),
-                None => Box::pin(self.reader.open_base(&base, access.options, access.progress)).await?,
-            };
+    /// Returns the point before the oldest revision that the next chunk may have, if it must be above `floor`.
+    ///
+    /// If other servers have archived the revisions of the uncommitted writes, those writes form their own chunks, on
+    /// the timeline after the reset. A command that names the previous timeline would select the other servers' writes.
+    fn chunk_start(&self, floor: i64) -> ArchivePoint {
+        match self.uncommitted().filter(|_| self.reader.contesting_reset(&self.position).is_some()) {
+            Some(reset) => ArchivePoint { timeline: reset.successor.clone(), revision: floor.max(reset.committed) },
+            None => ArchivePoint { timeline: self.position.timeline.clone(), revision: floor },
         }
-        let Some(open) = self.opened.as_ref().filter(|open| open.oldest <= last) else { return Ok(None) };
-        if open.has_result_of(&archived)? {
-            return Ok(None);
-        }
-
-        let kind = GapKind::Diverged;
-        Ok(Some(HistoryGap { kind, timeline, first: None, last, from_ms: 0, to_ms: self.latest_ms }))
     }
 
     fn leave_timeline(&mut self) {
@@ -297,8 +282,17 @@ impl<'a> HistoryWalk<'a> {
             self.reader.catalog.list_range(&timeline, &interval).await?;
         }
         if self.fetched.is_empty() && self.planned.is_empty() {
-            self.planned =
-                self.reader.index().cover(&timeline, floor + 1, last).segments.into_iter().cloned().collect();
+            if self.filter.timeline.as_ref() == Some(&timeline) {
+                self.reader.keep_previous_side(&self.position);
+            }
+
+            let index = self.reader.index();
+            self.planned = if let Some(reset) = self.uncommitted() {
+                let own = index.segments_of(&timeline).filter(|one| one.name.contains(last) && reset.has_written(one));
+                own.max_by_key(|one| one.is_local).cloned().into_iter().collect()
+            } else {
+                index.cover(&timeline, floor + 1, last).segments.into_iter().cloned().collect()
+            };
         }
         Ok(floor)
     }
@@ -351,7 +345,7 @@ impl<'a> HistoryWalk<'a> {
                     let why = format!("the changes after revision {last} do not continue its history");
                     self.reader.discard(&stored, &SegmentFault::Damaged(why))?;
                 }
-                Ok(segment) if self.reader.drop_if_late(&stored, &segment) => {}
+                Ok(segment) if self.uncommitted().is_none() && self.reader.drop_if_late(&stored, &segment) => {}
                 Ok(segment) => return Ok(Some(self.deliver(&stored, segment, floor))),
                 Err(why) => self.reader.discard(&stored, &why)?,
             }
@@ -362,12 +356,9 @@ impl<'a> HistoryWalk<'a> {
     }
 
     fn deliver(&mut self, stored: &StoredSegment, segment: Segment, floor: i64) -> ChangeChunk {
-        let first = stored.name.first.max(floor + 1);
+        let start = self.chunk_start(floor);
+        let first = stored.name.first.max(start.revision + 1);
         let last = self.position.revision;
-        if !stored.name.is_provisional() {
-            self.warn_if_uncommitted();
-        }
-
         self.latest_ms = segment.revision(first).map_or(self.latest_ms, |oldest| oldest.time.ms);
         (self.position.revision, self.digest) = (first - 1, segment.digest(first - 1));
         self.reader.add_origin_notes(self.reader.origin_notes(None, std::slice::from_ref(stored)));
@@ -375,14 +366,7 @@ impl<'a> HistoryWalk<'a> {
         if let Some(access) = &mut self.access {
             (access.progress)(self.bytes_read, 0);
         }
-        ChangeChunk { timeline: self.position.timeline.clone(), first, last, source: ChunkSource::Segment(segment) }
-    }
-
-    /// Adds a warning if the files of this timeline may have other writes at the position than a reset has kept.
-    fn warn_if_uncommitted(&mut self) {
-        if self.reader.reset_with_uncommitted_write(&self.position).is_some() {
-            self.reader.warn_if_contested(&self.position);
-        }
+        ChangeChunk { timeline: start.timeline, first, last, source: ChunkSource::Segment(segment) }
     }
 
     /// Returns the base that the last chunk was taken from.
@@ -402,11 +386,8 @@ impl<'a> HistoryWalk<'a> {
 
     /// Returns the base in which to look for the data at the current position.
     fn choose_base(&self) -> Option<BaseSnapshot> {
-        let own = self.reader.base_from(&self.position);
-        let later = self.later_base.clone();
-
-        // A base of this timeline may have other writes here than a reset has kept.
-        if self.reader.reset_with_uncommitted_write(&self.position).is_some() { later.or(own) } else { own.or(later) }
+        let own = self.reader.base_from(&self.position).filter(|_| self.uncommitted().is_none());
+        own.or_else(|| self.later_base.clone())
     }
 
     /// Opens the oldest base that is not older than the current position. Returns `None` if there is no usable base.
@@ -415,9 +396,6 @@ impl<'a> HistoryWalk<'a> {
         while let Some(base) = self.choose_base() {
             let Some(access) = &mut self.access else { return Ok(None) };
             if self.opened.as_ref().is_some_and(|open| open.base == base) {
-                if base.timeline == self.position.timeline {
-                    self.warn_if_uncommitted();
-                }
                 return Ok(self.opened.as_ref());
             }
             self.opened = None;
@@ -470,7 +448,13 @@ impl<'a> HistoryWalk<'a> {
         let index = self.reader.index();
         let of_segments = index.segments_of(&timeline).map(|segment| (segment.name.last, segment.name.last_ms));
         let ends = of_segments.chain(index.bases_of(&timeline).map(|base| (base.revision, base.created_ms)));
-        let below = ends.filter(|(revision, _)| (floor..last).contains(revision)).max();
+
+        // Another server's segment is usable up to the last committed revision.
+        let committed = self.uncommitted().map(|reset| reset.committed);
+        let shared =
+            committed.and_then(|revision| Some((revision, index.segment_with(&timeline, revision)?.name.first_ms)));
+
+        let below = ends.chain(shared).filter(|(revision, _)| (floor..last).contains(revision)).max();
         let (resumes_at, from_ms) = below.unwrap_or((floor, self.began_ms()));
         if from_ms > self.filter.times.end().saturating_add(CLOCK_TOLERANCE_MS) {
             self.jump_to(resumes_at);
@@ -483,12 +467,13 @@ impl<'a> HistoryWalk<'a> {
             && let Some(open) = &self.opened
             && let Some(access) = &self.access
         {
-            let history = open.history(oldest.max(resumes_at) + 1..=last, access.is_wanted)?;
+            let start = self.chunk_start(oldest.max(resumes_at));
+            let history = open.history(start.revision + 1..=last, access.is_wanted)?;
             let first = history.first;
             let time = RevisionTime { ms: self.latest_ms, is_late: true };
             self.jump_to(first - 1);
             let source = ChunkSource::Base(history, time);
-            return Ok(Some(WalkStep::Changes(ChangeChunk { timeline, first, last, source })));
+            return Ok(Some(WalkStep::Changes(ChangeChunk { timeline: start.timeline, first, last, source })));
         }
 
         if below.is_none() && Box::pin(self.cross_fork()).await? {

@@ -264,7 +264,6 @@ impl RepairRequest<'_> {
         if self.accepts_gaps {
             let note = |gap: &HistoryGap| match gap.kind {
                 GapKind::Late => format!("{gap}, so the list may include unrelated changes"),
-                GapKind::Diverged => format!("{gap}, so keys may get values that this cluster never had"),
                 _ => format!("{gap}, so keys may be missing or have outdated values"),
             };
             return Ok(gaps.iter().map(note).collect());
@@ -277,12 +276,6 @@ impl RepairRequest<'_> {
             None if self.scope.prefix.ends_with(b"*") => self.spelling_advice(""),
             None if gap.kind == GapKind::Behind => {
                 "check that a server is recording the archive: quorate status".to_owned()
-            }
-            None if gap.kind == GapKind::Diverged => {
-                let flag = if self.verb == "undelete" { "--since" } else { "--to" };
-                format!(
-                    "select a moment after the reset with {flag}. If another server was reset, try this command there"
-                )
             }
             None if gap.kind == GapKind::Late => {
                 let first = gap.first.unwrap_or(gap.last);

@@ -381,7 +381,18 @@ async fn at_revision(
         return Err(TargetError::FutureRevision { revision, current }.into());
     }
 
-    let points: Vec<_> = timelines?.into_iter().map(|timeline| ArchivePoint { timeline, revision }).collect();
+    let mut points: Vec<_> = timelines?.into_iter().map(|timeline| ArchivePoint { timeline, revision }).collect();
+    if moment.timeline.is_none() {
+        for point in &mut points {
+            if let Some(own) = reader.counterpart_after_reset(point) {
+                *point = own;
+            } else if revision <= current && reader.contested_note(point).is_some() {
+                // etcd has reused the revision, but the archive is behind.
+                point.timeline = history.head.clone();
+            }
+        }
+    }
+
     let is_on_fork = |point: &&ArchivePoint| reader.catalog.last_own_revision(&history, &point.timeline).is_some();
     let kept = points.iter().find(|point| why_discarded(reader, point).is_none());
     let found = kept.or(points.iter().find(is_on_fork)).or(points.first()).cloned();
