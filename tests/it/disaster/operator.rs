@@ -116,6 +116,11 @@ impl World {
                 }
                 (_, Some(action)) if action.kind == ActionKind::Repeat => args.extend(action.args.clone()),
                 (_, Some(action)) => (node, args) = (self.target(action, node), action.args.clone()),
+                // A rolling restart can end the server during the request, so the operator checks its status.
+                (ErrorCode::OutcomeUnknown | ErrorCode::NotRunning, None) => {
+                    self.cluster[node].wait_event("starting-again", &[]);
+                    eventually("the status after the restart", || problems(&self.cluster[node]));
+                }
                 // A start settles an interrupted operation, even if etcd then fails on damaged data.
                 (ErrorCode::OperationUndecided, None) if !self.cluster[node].is_started() => {
                     self.cluster[node].start();
