@@ -5,11 +5,11 @@ use quorate_base::error::{ActionCondition, ErrorCode};
 use super::join::wait_for_voters;
 use super::splits::{assert_one_cluster, get, in_one_line, start_in_the_wrong_order};
 use super::witnesses::lead;
-use crate::archive::{archive_dir, flush, put, segments, value_at, wait_restorable};
+use crate::archive::{archive_dir, flush, put, revision, segments, value_at, wait_restorable};
 use crate::dashboard::assert_pages_show;
 use crate::kit::s3::Store;
 use crate::kit::{Cluster, Etcd, Node, Ran};
-use crate::recovery::gaps::crash;
+use crate::recovery::gaps::{assert_undelete_names_the_first_part, crash};
 
 const PREVIEW_REVERT: [&str; 4] = ["revert", "key", "--dry-run", "--show-values"];
 
@@ -142,6 +142,32 @@ fn keys_can_be_repaired_across_the_uncommitted_write_on_every_server() {
     cluster[1].quorate(&["undelete", "deleted", "--yes"]).succeeds();
     assert_eq!(get(&cluster[0], "deleted"), "value");
     cluster[1].stop();
+    cluster[0].stop();
+}
+
+#[test]
+fn deletion_that_a_late_reset_has_split_names_its_first_part() {
+    let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.with_clock(-3 * 3600));
+    cluster.start_ready();
+    cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
+    lead(&mut cluster, 0);
+    put(&cluster[0], "keys/first", "value");
+    put(&cluster[0], "keys/second", "value");
+    cluster[0].etcdctl(&["del", "keys/first"]);
+    let first = revision(&cluster[0]);
+    wait_restorable(&cluster[0]);
+
+    crash(&mut cluster[1]);
+    crash(&mut cluster[2]);
+    let refused = cluster[0].quorate(&["etcdctl", "--", "--command-timeout=1s", "del", "keys/second"]);
+    assert_ne!(refused.code, Some(0));
+    cluster[0].stop();
+
+    cluster[0].set_clock(0);
+    reset(&cluster[0]);
+    cluster[0].start_ready();
+    wait_restorable(&cluster[0]);
+    assert_undelete_names_the_first_part(&cluster[0], first);
     cluster[0].stop();
 }
 

@@ -50,6 +50,42 @@ fn deletions_whose_times_were_lost_in_a_crash_are_not_combined() {
 }
 
 #[test]
+fn deletion_that_a_long_outage_has_split_names_its_first_part() {
+    let mut node = archiving(Node::new(&Etcd::usual()).config("etcd-archive-interval: 1h\n")).with_clock(-3 * 3600);
+    start_archiving(&mut node);
+    put(&node, "keys/first", "value");
+    put(&node, "keys/second", "value");
+    node.etcdctl(&["del", "keys/first"]);
+    let first = revision(&node);
+    flush(&node);
+    node.etcdctl(&["del", "keys/second"]);
+
+    crash(&mut node);
+    node.set_clock(0);
+    node.start_ready();
+    assert_undelete_names_the_first_part(&node, first);
+    node.stop();
+}
+
+/// Checks that `undelete` reports the deletion of `keys/first` in the revision `first` whenever it selects
+/// `keys/second`, which the next revision has deleted.
+pub fn assert_undelete_names_the_first_part(node: &Node, first: i64) {
+    let late_part = format!("--since={}", first + 1);
+    let preview = node.quorate(&["undelete", "keys/", &late_part, "--dry-run"]);
+    let text = format!("{} {}", preview.succeeds(), preview.err).replace('\n', " ");
+    assert!(text.contains(&format!("revision {first} ")), "{preview:#?}");
+
+    let since = &format!("--since={first}");
+    let undeleted = node.quorate(&["undelete", "keys/", "--yes"]);
+    assert!(undeleted.succeeds().contains("1 other deletion"), "{undeleted:#?}");
+    assert!(undeleted.err.contains(since), "{undeleted:#?}");
+    assert_eq!([value(node, "keys/first"), value(node, "keys/second")], ["", "value"]);
+
+    node.quorate(&["undelete", "keys/", since, "--all-deletions", "--yes"]).succeeds();
+    assert_eq!(value(node, "keys/first"), "value");
+}
+
+#[test]
 fn failed_read_of_a_segment_is_not_reported_as_damage() {
     let mut node = Node::new(&Etcd::usual());
     start_archiving(&mut node);

@@ -3,7 +3,8 @@
 use quorate_base::error::ErrorCode;
 use serde_json::{Value, json};
 
-use crate::archive::{archiving, put, start_archiving};
+use super::gaps::crash;
+use crate::archive::{archiving, flush, put, start_archiving};
 use crate::kit::{Etcd, Node};
 
 const MAP: &str = "/registry/configmaps/shop/settings";
@@ -52,7 +53,7 @@ fn owner_and_dependent_return_as_they_were_before_their_marks() {
 
     // After a compaction, the earlier values have to come from the archive.
     node.etcdctl(&["del", APP]);
-    crate::archive::flush(&node);
+    flush(&node);
     node.etcdctl(&["compaction", &node.revision().to_string()]);
 
     let notes = report(&node, &["undelete", MAP, "--dry-run"])["notes"].clone();
@@ -80,6 +81,31 @@ fn namespace_returns_with_the_objects_of_the_same_command_but_no_routine_deletio
     let done = report(&node, &["undelete", "/registry/", "--yes"]);
     assert_eq!(done["keys"], json!([{ "key": role }, { "key": MAP }, { "key": namespace }]));
     assert!(done["notes"].to_string().contains(pod) && !value(&node, namespace).contains("deletion"), "{done:#}");
+    node.stop();
+}
+
+#[test]
+fn namespace_that_was_removed_just_before_an_outage_does_not_hide_other_deletions() {
+    let mut node = archiving(Node::new(&Etcd::usual()).config("etcd-archive-interval: 1h\n")).with_clock(-3 * 3600);
+    start_archiving(&mut node);
+    let (namespace, pod) = ("/registry/namespaces/shop", "/registry/pods/other/a");
+    put(&node, namespace, &object("shop", json!({})).to_string());
+    put(&node, MAP, &object("map", json!({})).to_string());
+    put(&node, pod, &object("pod", json!({ "metadata": { "ownerReferences": [{ "uid": "living" }] } })).to_string());
+
+    put(&node, namespace, &marked(object("shop", json!({}))));
+    node.etcdctl(&["del", MAP]);
+    node.etcdctl(&["del", pod]);
+    flush(&node);
+    node.etcdctl(&["del", namespace]);
+
+    crash(&mut node);
+    node.set_clock(0);
+    node.start_ready();
+
+    let done = report(&node, &["undelete", "/registry/", "--yes"]);
+    assert_eq!(done["keys"], json!([{ "key": MAP }, { "key": namespace }]), "{done:#}");
+    assert!(done["notes"].to_string().contains("1 earlier deletion with 1 key"), "{done:#}");
     node.stop();
 }
 

@@ -35,6 +35,13 @@ impl Deletion {
         ms.saturating_add(MAX_PAUSE_MS) >= self.first_ms
     }
 
+    /// Checks whether a revision that was recorded late, and made at `earliest_ms` or later, may belong to this
+    /// deletion. `earliest_ms` is `None` for a revision with an exact time.
+    #[must_use]
+    pub fn may_continue_at(&self, earliest_ms: Option<u64>) -> bool {
+        earliest_ms.is_some_and(|ms| self.last_ms.saturating_add(MAX_PAUSE_MS) >= ms)
+    }
+
     /// Adds the revisions of `earlier`.
     pub const fn extend(&mut self, earlier: Self) {
         (self.first_revision, self.first_ms) = (earlier.first_revision, earlier.first_ms);
@@ -125,6 +132,14 @@ mod tests {
         ] {
             let found: Vec<_> = grouped(times).iter().map(|one| (one.first_revision, one.last_revision)).collect();
             assert_eq!(found, expected, "{times:?}");
+        }
+    }
+
+    #[test]
+    fn late_revision_may_continue_a_deletion_unless_a_pause_is_certain() {
+        let deletion = Deletion::at(1, 50_000, 1);
+        for (earliest_ms, expected) in [(None, false), (Some(0), true), (Some(60_000), true), (Some(60_001), false)] {
+            assert_eq!(deletion.may_continue_at(earliest_ms), expected, "{earliest_ms:?}");
         }
     }
 

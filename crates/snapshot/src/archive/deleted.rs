@@ -83,7 +83,10 @@ pub struct DeletedKeys {
     timelines: Vec<(Timeline, i64)>,
     /// The name of the Kubernetes namespace, if that is what `selected` has deleted.
     pub namespace: Option<String>,
-    /// The earlier deletions in the period, or else in the hour before, newest first.
+    /// The earliest time at which the selected deletion can have begun, if its first revision was recorded late.
+    pub earliest_ms: Option<u64>,
+    /// The earlier deletions in the period, or else in the hour before the earliest time at which the selected deletion
+    /// can have begun, newest first.
     pub others: Vec<Deletion>,
     /// True if a gap has kept `others` from being complete.
     pub may_have_others: bool,
@@ -230,9 +233,18 @@ impl DeletionSearch<'_> {
         }
     }
 
+    /// Returns the earliest time at which `deletion` can have begun, if its first revision was recorded late.
+    fn earliest_ms(&self, deletion: Deletion) -> Option<u64> {
+        let first = deletion.first_revision;
+        let run = self.late.iter().find(|run| run.gap.first <= Some(first) && first <= run.gap.last)?;
+        Some(run.gap.from_ms.min(deletion.first_ms))
+    }
+
     /// Checks whether a revision that was received at `ms` would be counted among the other deletions.
     fn counts(&self, ms: u64) -> bool {
-        let is_related = |selected: Deletion| ms.saturating_add(RELATED_DELETION_MS) >= selected.first_ms;
+        // A late revision has the time at which an outage ended, which can be long after the rest of its deletion.
+        let began_ms = |selected: Deletion| self.earliest_ms(selected).unwrap_or(selected.first_ms);
+        let is_related = |selected| ms.saturating_add(RELATED_DELETION_MS) >= began_ms(selected);
         self.filter.has_start() || self.selected.is_none_or(is_related)
     }
 
@@ -503,8 +515,9 @@ impl DeletionSearch<'_> {
 
         let lost = self.revisions.iter().filter(|one| listed.contains(one.revision)).map(|one| one.pending as usize);
         let namespace = self.namespace.marked().filter(|(_, found)| listed.contains(found.last_revision));
+        let earliest_ms = selected.and_then(|all| self.earliest_ms(all));
         if let Some((_, whole)) = &namespace {
-            others.retain(|other| other.last_revision < whole.first_revision);
+            others.retain(|other| other.last_revision < whole.first_revision || other.may_continue_at(earliest_ms));
         }
         let selected_keys = if namespace.is_some() { None } else { selected };
         gaps.extend(self.late_run(selected_keys).map(|run| run.gap.clone()));
@@ -513,6 +526,7 @@ impl DeletionSearch<'_> {
         let last_revision = selected.map(|all| all.last_revision);
         Ok(DeletedKeys {
             is_late: self.revisions.iter().any(|one| one.is_late && Some(one.revision) == last_revision),
+            earliest_ms,
             parts: parts.map(DeletingRevision::as_deletion).collect(),
             last_change: self.last_change(),
             lost: lost.sum(),

@@ -154,12 +154,14 @@ async fn nothing_found(
     UndeleteRefusal::NoDeletion { keys, since, advice }.into()
 }
 
-/// Returns a note for each limit of the period that has cut off a part of `deletion`.
+/// Returns a note for each limit of the period that has cut off a part of `deletion`. If the deletion was recorded
+/// late, `earliest_ms` is the earliest time at which it can have begun.
 async fn cut_off_notes(
     reader: &mut ArchiveReader,
     filter: &ChangeFilter,
     timeline: &Timeline,
     deletion: &Deletion,
+    earliest_ms: Option<u64>,
 ) -> Vec<String> {
     let near = |revisions, times| ChangeFilter {
         revisions,
@@ -169,7 +171,8 @@ async fn cut_off_notes(
         ..filter.clone()
     };
     let Deletion { first_revision, last_revision, first_ms, last_ms, .. } = *deletion;
-    let earlier = near(1..=first_revision - 1, first_ms.saturating_sub(MAX_PAUSE_MS)..=first_ms);
+    let began_ms = earliest_ms.map_or(first_ms, |ms| ms.min(first_ms));
+    let earlier = near(1..=first_revision - 1, began_ms.saturating_sub(MAX_PAUSE_MS)..=first_ms);
     let later = near(
         last_revision + 1..=*ChangeFilter::default().revisions.end(),
         last_ms..=last_ms.saturating_add(MAX_PAUSE_MS),
@@ -251,7 +254,7 @@ pub async fn search(request: &RepairRequest<'_>, options: UndeleteOptions<'_>) -
 
     let before = objects.as_ref().map_or(before, |objects| objects.before_mark.clone());
     let deletion = objects.as_ref().map_or(deletion, |objects| objects.whole);
-    notes.extend(cut_off_notes(reader, &filter, &timeline, &deletion).await);
+    notes.extend(cut_off_notes(reader, &filter, &timeline, &deletion, found.earliest_ms).await);
     reader.warn_if_contested(&before);
     notes.extend(reader.notes());
 
@@ -287,11 +290,22 @@ fn related_notes(
                 &Deletion { first_revision: oldest.first_revision.min(deletion.first_revision), ..*deletion },
             ) + " --all-deletions"
         };
+
+        let period = match found.earliest_ms {
+            _ if options.period.has_start() => " in that period",
+            Some(_) => "",
+            None => " in the hour before",
+        };
+        let doubt = if newest.may_continue_at(found.earliest_ms) {
+            "The selected deletion was recorded late, so both may be parts of one deletion. "
+        } else {
+            ""
+        };
+
         notes.push(format!(
-            "this leaves out {} with {} {}, most recently at {}. To list those keys too: {}",
+            "this leaves out {} with {}{period}, most recently at {}. {doubt}To list those keys too: {}",
             plural(found.others.len(), "earlier deletion"),
             plural(found.others.iter().map(|other| other.keys).sum::<usize>(), "key"),
-            if options.period.has_start() { "in that period" } else { "in the hour before" },
             zoned_time(newest.last_ms),
             request.command(&format!("{limits} --dry-run"))
         ));
@@ -306,6 +320,8 @@ fn related_notes(
 
     if found.may_have_others && options.period.has_start() {
         notes.push("the archive has a gap in that period, which may hide further deletions".to_owned());
+    } else if found.may_have_others && found.earliest_ms.is_some() {
+        notes.push("this deletion was recorded late, and a gap in the archive may hide its first part".to_owned());
     }
     notes
 }
