@@ -150,7 +150,7 @@ fn deletion_that_a_late_reset_has_split_names_its_first_part() {
     let mut cluster = Cluster::joining(&Etcd::usual(), 3).with(|node| node.with_clock(-3 * 3600));
     cluster.start_ready();
     cluster.nodes().iter().for_each(|node| wait_for_voters(node, 3));
-    lead(&mut cluster, 0);
+    lead(&cluster, 0);
     put(&cluster[0], "keys/first", "value");
     put(&cluster[0], "keys/second", "value");
     cluster[0].etcdctl(&["del", "keys/first"]);
