@@ -86,8 +86,10 @@ pub(crate) fn explains(message: &str, fields: &Map<String, Value>) -> bool {
     match message {
         "apply request took too long" => text("prefix").starts_with("read-only"),
         "request stats" => text("response type").ends_with("/Range"),
-        // A server that restarts its etcd abandons its handshakes. A rejected certificate has another error.
-        message if message.starts_with("rejected connection") => {
+        // Until the new member's etcd starts, its launcher responds on the peer port with "etcd is not running yet".
+        "failed to unmarshal response" => text("error").starts_with("invalid character 'e' looking for beginning"),
+        // A server that starts or restarts its etcd abandons its connections. A rejected certificate has another error.
+        message if message.starts_with("rejected connection") || message == "failed to read body of response" => {
             ["EOF", "connection reset by peer", "broken pipe"].iter().any(|end| text("error").ends_with(end))
         }
         message => EXPECTED_WARNINGS.iter().any(|expected| message.starts_with(expected)),
@@ -106,6 +108,15 @@ mod tests {
             (r#"{"level":"warn","msg":"apply request took too long","prefix":""}"#, false),
             (r#"{"level":"warn","msg":"rejected connection on peer endpoint","error":"EOF"}"#, true),
             (r#"{"level":"warn","msg":"rejected connection on peer endpoint","error":"tls: bad certificate"}"#, false),
+            (
+                r#"{"msg":"failed to unmarshal response","error":"invalid character 'e' looking for beginning of value"}"#,
+                true,
+            ),
+            (
+                r#"{"msg":"failed to unmarshal response","error":"invalid character '<' looking for beginning of value"}"#,
+                false,
+            ),
+            (r#"{"msg":"failed to read body of response","error":"unexpected EOF"}"#, true),
             (r#"{"level":"warn","msg":"slow fdatasync"}"#, false),
         ] {
             let fields: Map<String, Value> = serde_json::from_str(line).unwrap();

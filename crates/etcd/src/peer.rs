@@ -285,7 +285,8 @@ async fn handle_probe(acceptor: TlsAcceptor, stream: TcpStream, nonce: String) -
     let (status, body) = match (is_probe, is_named) {
         (true, true) => ("200 OK", nonce.as_str()),
         (true, false) => ("403 Forbidden", refusal.as_str()),
-        // Do not change this body, because version 0.2.0 uses it to recognize a joining server.
+        // Do not change this body, because version 0.2.0 uses it to recognize a joining server, and `join_grace`
+        // recognizes etcd's failure to parse it.
         (false, _) => ("503 Service Unavailable", "etcd is not running yet"),
     };
     let length = body.len() + 1;
