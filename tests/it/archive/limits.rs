@@ -1,6 +1,7 @@
 //! The archive stays within its limits, and gives way to everything else.
 
 use std::fmt::Write as _;
+use std::process::Stdio;
 
 use quorate_base::error::ErrorCode;
 
@@ -128,4 +129,26 @@ fn an_archive_that_is_turned_off_expires() {
     eventually("the files to be deleted", || (is_empty() && segments(&archive_dir(&node)).is_empty()).then_some(()));
     get(&node, "@latest", "secret").fails(ErrorCode::NoArchive, &[]);
     node.stop();
+}
+
+#[test]
+fn segment_that_is_pruned_during_a_listing_is_no_error() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    for key in ["first", "second"] {
+        put(&node, key, "value");
+        flush(&node);
+    }
+    node.stop();
+
+    let hold = FaultHold::new();
+    let mut command = node.quorate_command(&["etcd-snapshot", "changes"]);
+    command.env("FAILPOINTS", hold.at("archive::read")).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let listing = command.spawn().unwrap();
+
+    hold.wait_reached();
+    std::fs::remove_file(&segments(&archive_dir(&node))[0]).unwrap();
+    hold.release();
+    let listed = listing.wait_with_output().unwrap();
+    assert!(listed.status.success() && String::from_utf8_lossy(&listed.stdout).contains("second"), "{listed:?}");
 }

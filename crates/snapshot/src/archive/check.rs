@@ -43,6 +43,8 @@ pub struct CheckedSegments {
     pub count: usize,
     /// How many of them no key opens, so that only their hashes were checked.
     pub unopened: usize,
+    /// True if a listed segment has been deleted since, so that an earlier outline is outdated.
+    pub has_pruned: bool,
     pub signatures: CheckedSignatures,
 }
 
@@ -181,6 +183,12 @@ impl ArchiveReader {
         let mut fetches = fetches.buffered(MAX_CONCURRENT_READS);
 
         while let Some((file, stored)) = fetches.next().await {
+            if matches!(file, Ok(Err(SegmentFault::Pruned))) {
+                tally.checked.has_pruned = true;
+                tally.damaged.push((stored, SegmentFault::Pruned));
+                continue;
+            }
+
             let name = &stored.name;
             tally.checked.signatures.add(self.catalog.keys.check_segment_signature(name), self.location(&stored))?;
             tally.checked.count += 1;

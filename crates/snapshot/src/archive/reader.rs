@@ -232,7 +232,7 @@ impl ArchiveReader {
         }
         let local = self.catalog.local.clone();
         let name = segment.name.clone();
-        Ok(blocking(move || local.read(&name).map_err(|error| SegmentFault::of_read(&error.source))).await?)
+        Ok(blocking(move || local.read_listed(&name)).await?)
     }
 
     /// Checks, decrypts and decodes what [`Self::fetch`] has returned.
@@ -277,6 +277,7 @@ impl ArchiveReader {
             SegmentFault::OutOfMemory => return Err(ArchiveError::OutOfMemory(location)),
             SegmentFault::Damaged(why) => self.add_damage(format!("{location} is unusable: {why}")),
             SegmentFault::Unreadable(why) => self.unusable.push(format!("{location} cannot be read: {why}")),
+            SegmentFault::Pruned => {}
         }
         self.catalog.facts.index.segments.retain(|other| other != segment);
         Ok(())

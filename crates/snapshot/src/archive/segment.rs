@@ -205,6 +205,9 @@ pub enum SegmentFault {
     /// The file may be intact.
     #[error("{0}")]
     Unreadable(String),
+    /// The file was pruned after it had been listed.
+    #[error("it has been deleted")]
+    Pruned,
     #[error("out of memory")]
     OutOfMemory,
 }

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use quorate_base::durable::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE, PathContext as _, WriteError};
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
-use quorate_base::{durable, host};
+use quorate_base::{durable, faults, host};
 use quorate_plan::archive::index::{ArchiveIndex, BaseSnapshot, StoredSegment};
 use quorate_plan::archive::name::{SegmentName, Timeline};
 use quorate_plan::doubt::DoubtMark;
@@ -212,6 +212,18 @@ impl LocalArchive {
     pub fn read(&self, name: &SegmentName) -> Result<Vec<u8>, WriteError> {
         let path = self.segment_path(name);
         read_segment_file(&path).on("read", &path)
+    }
+
+    /// Reads a segment that a running server may have pruned since it was listed.
+    pub(super) fn read_listed(&self, name: &SegmentName) -> Result<Vec<u8>, SegmentFault> {
+        let read = faults::point("archive::read").and_then(|()| read_segment_file(&self.segment_path(name)));
+
+        // Pruning neither leaves a broken link nor removes the whole archive, as an unmounted share does.
+        let is_absent =
+            || self.segment_path(name).symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        read.map_err(|error| {
+            if is_absent() && self.root().is_dir() { SegmentFault::Pruned } else { SegmentFault::of_read(&error) }
+        })
     }
 
     /// Reads a segment's file, and checks that it is intact. This needs no key.

@@ -57,7 +57,9 @@ pub(super) fn run(context: &SnapshotContext, args: &VerifyArgs) -> Result<AppExi
         let checked = async {
             let outline = reader.own_outline().await?;
             let size = outline.segments.iter().map(|segment| segment.size).sum();
-            Ok::<_, AppError>((reader.check_segments(size, &mut |done, all| bar.set(done, all)).await?, outline))
+            let segments = reader.check_segments(size, &mut |done, all| bar.set(done, all)).await?;
+            let outline = if segments.has_pruned { reader.own_outline().await? } else { outline };
+            Ok::<_, AppError>((segments, outline))
         };
         let checked = checked.await;
         for file in reader.ignored() {
