@@ -109,12 +109,22 @@ pub struct RestorableMoment {
 
 /// The selected changes of one revision.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a field of the response")]
 pub struct ListedRevision {
     pub timeline: Timeline,
     pub revision: i64,
     pub time_ms: u64,
     /// True if the revision was recorded late, so it was made at an unknown time before `time_ms`.
     pub is_late: bool,
+    /// True if the previous cluster has made the change, and a reset has not kept it.
+    #[serde(default)]
+    pub is_lost_in_reset: bool,
+    /// True if a reset may have kept another write at this revision.
+    #[serde(default)]
+    pub is_uncertain: bool,
+    /// Set if the revision just before this one is on another timeline.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline_before: Option<Timeline>,
     pub is_restorable: bool,
     /// True if the revision just before this one can be restored.
     pub is_previous_restorable: bool,

@@ -209,14 +209,13 @@ impl ShownKey {
         let new = pane("New value", valid_until, change.put.as_ref(), "The key was deleted.");
 
         // Without a revision bump, two timelines can have the same revision.
-        let archived: Vec<_> =
-            self.archived.iter().filter(|one| one.revision == change.revision && !one.is_late).collect();
+        let archived: Vec<_> = self.archived.iter().filter(|one| one.revision == change.revision).collect();
 
         html! {
             div.change {
                 h3 {
                     (verb) " at revision " (format_revision(change.revision))
-                    @if let [only] = archived.as_slice() { " " span.note { (key_source::format_recorded(only.time_ms)) } }
+                    @if let [ListedRevision { time_ms, is_late: false, is_lost_in_reset: false, is_uncertain: false, .. }] = archived.as_slice() { " " span.note { (key_source::format_recorded(*time_ms)) } }
                 }
                 (self.render_pair(&old, &new))
             }

@@ -9,6 +9,7 @@ use quorate_base::error::{AppError, diagnostic};
 use quorate_base::job::blocking;
 use quorate_base::text::escape_control;
 use quorate_plan::archive::moment::{ArchivePosition, Moment, is_moment};
+use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::restore::intent::{
     BackupSelection, RestoreEntrance, RestoreIntent, RestoreObstacle, RestoreOverride,
 };
@@ -147,8 +148,9 @@ pub async fn discarded_changes(mut locator: SnapshotLocator, origin: &BackupOrig
     locator.s3.is_on &= locator.s3.is_asked;
     let search = async {
         let mut reader = ArchiveReader::open(&locator).await.ok()?;
-        reader.catalog.choice.chosen()?.past.iter().find(|timeline| timeline.cluster_id == *cluster_id)?;
-        Box::pin(reader.changes_after(revision, SEARCH_TIMEOUT)).await.ok()
+        let past = &reader.catalog.choice.chosen()?.past;
+        let timeline = past.iter().find(|timeline| timeline.cluster_id == *cluster_id)?.clone();
+        Box::pin(reader.changes_after(&ArchivePoint { timeline, revision }, SEARCH_TIMEOUT)).await.ok()
     };
     tokio::time::timeout(2 * SEARCH_TIMEOUT, Box::pin(search)).await.ok()?.filter(|found| !found.prefixes.is_empty())
 }

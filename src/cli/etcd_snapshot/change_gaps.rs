@@ -74,9 +74,16 @@ pub(super) struct ListedGap {
     servers: Vec<String>,
 }
 
+impl ListedGap {
+    fn new(gap: &HistoryGap, servers: Vec<String>) -> Self {
+        let first_revision = gap.first.unwrap_or(gap.last);
+        Self { timeline: gap.timeline.clone(), first_revision, last_revision: gap.last, servers }
+    }
+}
+
 /// Warns if the current cluster may lack some of the listed changes, although they are not marked as discarded.
 fn warn_of_previous_cluster(reader: &ArchiveReader, history: &History, list: &ChangeList) {
-    if let Some(note) = &list.warning {
+    for note in &list.warnings {
         output::print_stderr(&format!("quorate: warning: {note}\n"));
     }
 
@@ -85,7 +92,7 @@ fn warn_of_previous_cluster(reader: &ArchiveReader, history: &History, list: &Ch
     let may_be_discarded = |change: &&RevisionChanges| {
         let cluster_id = &change.point.timeline.cluster_id;
         let has_known_end = parents.iter().any(|parent| parent.timeline.cluster_id == *cluster_id);
-        !change.is_discarded && *cluster_id != history.head.cluster_id && !has_known_end
+        !change.fate.is_lacking() && *cluster_id != history.head.cluster_id && !has_known_end
     };
     if let Some(last) = list.revisions.iter().rfind(may_be_discarded) {
         output::print_note(&format!(
@@ -116,9 +123,8 @@ pub(super) async fn warn(
     gaps.retain(|gap| gap.to_ms < u64::MAX || gap.timeline != history.head || !is_recording);
     gaps.retain(|gap| {
         let first = gap.first.unwrap_or(gap.last);
-        let is_in_period = gap.from_ms <= *filter.times.end() && gap.to_ms >= from_ms;
-        let is_in_range = first <= *filter.revisions.end() && gap.last >= *filter.revisions.start();
-        is_in_period && is_in_range && list.has_searched(&gap.timeline, first, gap.last)
+        gap.overlaps(&filter.revisions, &(from_ms..=*filter.times.end()))
+            && list.has_searched(&gap.timeline, first, gap.last)
     });
 
     for (at, gap) in gaps.iter().enumerate() {
@@ -131,13 +137,11 @@ pub(super) async fn warn(
             zoned_time(gap.from_ms),
             other_archives::referral(&servers).map_or_default(|referral| format!(". {referral}"))
         ));
-
-        let timeline = gap.timeline.clone();
-        let first_revision = gap.first.unwrap_or(gap.last);
-        listed.push(ListedGap { timeline, first_revision, last_revision: gap.last, servers });
+        listed.push(ListedGap::new(gap, servers));
     }
 
     warn_of_previous_cluster(reader, &history, list);
+    listed.extend(list.unarchived.iter().map(|gap| ListedGap::new(gap, Vec::new())));
 
     let starts = index.segments.iter().map(|segment| segment.name.first_ms);
     let start_ms = starts.chain(index.windows().iter().map(|window| window.from_ms)).min().unwrap_or(0);

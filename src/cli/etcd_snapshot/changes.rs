@@ -6,12 +6,14 @@ use std::time::Duration;
 use chrono::{Local, SecondsFormat};
 use quorate_base::error::{AppError, AppExitCode, with_given_flags};
 use quorate_base::text::escape_control;
+use quorate_plan::archive::changed_keys::{ChangeKind, ChangedKeys};
+use quorate_plan::archive::fate::ChangeFate;
 use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::to_utc;
 use quorate_plan::archive::name::Timeline;
 use quorate_recovery::copy_back::search::period::{SearchPeriod, exact_limits, period_warnings};
 use quorate_recovery::copy_back::search::request::selection_arguments;
-use quorate_snapshot::archive::changes::{ChangeFilter, ChangeKind, ChangeList, ChangedKeys, RevisionChanges};
+use quorate_snapshot::archive::changes::{ChangeFilter, ChangeList, RevisionChanges};
 use quorate_snapshot::archive::describe::zoned_time;
 use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
 use quorate_snapshot::kubernetes::namespace_named_by;
@@ -205,7 +207,8 @@ fn change_item(one: &RevisionChanges) -> Value {
         "revision": one.point.revision,
         "time": rfc3339(one.time.ms),
         "is_late": one.time.is_late,
-        "is_discarded": one.is_discarded,
+        "is_discarded": one.fate.is_lacking(),
+        "is_uncertain": one.fate == ChangeFate::Uncertain,
     });
     for (kind, ChangedKeys { count, keys, .. }) in &one.changes {
         item[kind.word()] = json!({ "count": count, "keys": keys.iter().map(|key| key_item(key)).collect::<Vec<_>>() });
@@ -221,7 +224,7 @@ async fn undo_command(
     list: &ChangeList,
     format: OutputFormat,
 ) -> Option<String> {
-    let current = list.revisions.iter().filter(|one| !one.is_discarded);
+    let current = list.revisions.iter().filter(|one| !one.fate.is_lacking());
     let listed: Vec<_> =
         current.filter_map(|one| Some((one.point.revision, one.changes.get(&ChangeKind::Deleted)?))).collect();
     let oldest = listed.first()?.0;
@@ -273,10 +276,12 @@ fn print_changes(list: &ChangeList, undo: Option<&str>) -> Result<(), AppError> 
     for one in &list.revisions {
         let time = zoned_time(one.time.ms);
         let mark = if one.time.is_late { '*' } else { ' ' };
-        let discarded = match (one.is_diverged, one.is_discarded) {
-            (true, _) => " (a clone's, or lost in a rollback)",
-            (false, true) => " (discarded by a restore)",
-            (false, false) => "",
+        let discarded = match one.fate {
+            ChangeFate::Kept => "",
+            ChangeFate::Uncertain => " (possibly lost in a reset)",
+            ChangeFate::LostInReset => " (lost in a reset)",
+            ChangeFate::Discarded => " (discarded by a restore)",
+            ChangeFate::Diverged => " (a clone's, or lost in a rollback)",
         };
         for (kind, ChangedKeys { count, first, last, .. }) in &one.changes {
             let keys = match count {

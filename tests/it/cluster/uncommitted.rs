@@ -1,6 +1,7 @@
 //! A reset keeps writes that had no quorum. They must not become part of the previous cluster's history.
 
 use quorate_base::error::{ActionCondition, ErrorCode};
+use serde_json::{Value, json};
 
 use super::join::wait_for_voters;
 use super::splits::{assert_one_cluster, get, in_one_line, start_in_the_wrong_order};
@@ -52,11 +53,11 @@ fn reset(node: &Node) {
 /// Starts the server that was reset, and returns the moment of the uncommitted write.
 fn serve_uncommitted_write(cluster: &mut Cluster) -> String {
     let record = std::fs::read_to_string(cluster[1].server_dir().join("cluster.json")).unwrap();
-    let record: serde_json::Value = serde_json::from_str(&record).unwrap();
+    let record: Value = serde_json::from_str(&record).unwrap();
 
     cluster[0].start_ready();
     wait_restorable(&cluster[0]);
-    let key: serde_json::Value = serde_json::from_str(&cluster[0].etcdctl(&["get", "key", "-w", "json"])).unwrap();
+    let key: Value = serde_json::from_str(&cluster[0].etcdctl(&["get", "key", "-w", "json"])).unwrap();
     format!("@{}:{}-1", key["kvs"][0]["mod_revision"], record["cluster_id"].as_str().unwrap())
 }
 
@@ -221,6 +222,73 @@ fn assert_revert_undoes_the_uncommitted_write(node: &Node) {
     assert!(!warns_of_other_writes(&preview), "{preview:#?}");
 }
 
+/// Returns the result of `changes -o json` with these arguments.
+fn listed_changes(node: &Node, args: &[&str]) -> Value {
+    serde_json::from_str(node.quorate(&[&["etcd-snapshot", "changes", "-o", "json"], args].concat()).succeeds())
+        .unwrap()
+}
+
+/// Describes each listed write from `revision` on, such as "+1 late discarded" for the revision after it.
+fn writes_from(listed: &Value, revision: &str) -> Vec<String> {
+    let mut writes = Vec::new();
+    for change in listed["changes"].as_array().unwrap() {
+        let offset = change["revision"].as_i64().unwrap() - revision.parse::<i64>().unwrap();
+        let key = change.get("created").or(change.get("updated")).map(|keys| keys["keys"][0]["key"].as_str().unwrap());
+        let fate = ["discarded", "uncertain"].into_iter().find(|fate| change[format!("is_{fate}")] == true);
+
+        if let Some(key @ ("key" | "late")) = key.filter(|_| offset >= 0) {
+            writes.push(format!("+{offset} {key} {}", fate.unwrap_or("kept")));
+        }
+    }
+
+    writes.sort();
+    writes
+}
+
+fn remove_provisional_segment(node: &Node) {
+    let mut files = segments(&archive_dir(node)).into_iter();
+    std::fs::remove_file(files.find(|path| path.to_string_lossy().contains(".provisional.")).unwrap()).unwrap();
+}
+
+#[test]
+fn list_of_changes_tells_the_writes_that_a_reset_has_kept_from_those_of_the_previous_cluster() {
+    let mut cluster = reset_with_an_uncommitted_write(Cluster::joining(&Etcd::usual(), 3));
+    let moment = start_with_both_archives(&mut cluster);
+    let (revision, timeline) = moment.trim_start_matches('@').split_once(':').unwrap();
+    let node = &mut cluster[0];
+    let expected = ["+0 key kept", "+0 late discarded", "+1 late discarded"];
+
+    assert_eq!(writes_from(&listed_changes(node, &[]), revision), expected, "during the conflict");
+    node.quorate(&["backups", "abandon", timeline, "--yes"]).succeeds();
+    let listed = listed_changes(node, &[]);
+    assert_eq!(writes_from(&listed, revision), expected);
+    assert_eq!(listed["gaps"], json!([]));
+    assert!(node.quorate(&["etcd-snapshot", "changes"]).succeeds().contains("late (lost in a reset)"));
+
+    assert_pages_show(node, &["timeline".to_owned()], "lost in a reset");
+
+    let of_previous = listed_changes(node, &[&format!("--until=latest:{timeline}")]);
+    assert_eq!(writes_from(&of_previous, revision), ["+0 late kept", "+1 late kept"]);
+
+    let kept = listed["changes"].as_array().unwrap().iter().find(|change| change["timeline"] != timeline).unwrap();
+    let of_current = listed_changes(node, &[&format!("--until=latest:{}", kept["timeline"].as_str().unwrap())]);
+    assert_eq!(writes_from(&of_current, revision), ["+0 key kept"]);
+
+    // The current cluster has written `other` at the revision that this restore selects.
+    let after_kept = format!("@{}:{timeline}", revision.parse::<i64>().unwrap() + 1);
+    let plan = node.quorate(&["restore", "--to", &after_kept, "--dry-run", "-o", "json"]);
+    let plan: Value = serde_json::from_str(plan.succeeds()).unwrap();
+    assert_eq!(plan["discards"], json!({ "prefixes": [{ "prefix": "other", "changes": 1 }], "complete": false }));
+
+    // The other servers of the new cluster do not have the provisional segment.
+    remove_provisional_segment(node);
+    let listed = listed_changes(node, &[]);
+    assert_eq!(writes_from(&listed, revision), ["+0 late uncertain", "+1 late discarded"]);
+    assert_eq!(listed["gaps"][0]["first_revision"].to_string(), revision, "{listed:#}");
+    assert_pages_show(node, &["timeline".to_owned()], "possibly lost in a reset");
+    node.stop();
+}
+
 #[test]
 fn only_a_named_timeline_selects_the_writes_with_which_the_previous_cluster_has_continued() {
     let mut cluster = reset_with_an_uncommitted_write(Cluster::joining(&Etcd::usual(), 3));
@@ -236,8 +304,7 @@ fn only_a_named_timeline_selects_the_writes_with_which_the_previous_cluster_has_
     assert!(!in_one_line(&preview).contains(timeline) && !preview.out.contains(timeline), "{preview:#?}");
 
     // The other servers of the new cluster do not have the provisional segment.
-    let mut files = segments(&archive_dir(node)).into_iter();
-    std::fs::remove_file(files.find(|path| path.to_string_lossy().contains(".provisional.")).unwrap()).unwrap();
+    remove_provisional_segment(node);
     assert_revert_undoes_the_uncommitted_write(node);
     node.quorate(&["undelete", "deleted", "--yes"]).succeeds();
     assert_eq!(get(node, "deleted"), "value");
@@ -277,7 +344,7 @@ fn reset_record_without_the_committed_revision_protects_the_same_revisions() {
 
     // Version 0.7.0 did not write this field.
     let path = cluster[0].server_dir().join("timeline.json");
-    let mut served: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    let mut served: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
     served["origin"].as_object_mut().unwrap().remove("committed").unwrap();
     std::fs::write(&path, served.to_string()).unwrap();
 
@@ -328,6 +395,10 @@ fn reset_server_keeps_to_its_own_writes_if_the_previous_cluster_has_continued_fi
     cluster[2].stop();
 
     reset(&cluster[0]);
+    let before_start = listed_changes(&cluster[0], &["--s3", "--prefix=late"]);
+    let late = &before_start["changes"][0];
+    assert!(late["is_discarded"] == true || late["is_uncertain"] == true, "{before_start:#}");
+
     serve_uncommitted_write(&mut cluster);
     compact(&cluster[0]);
     assert_revert_undoes_the_uncommitted_write(&cluster[0]);

@@ -202,7 +202,7 @@ fn render_keys(keys: &ListedKeys) -> Markup {
 }
 
 fn render_change(change: &ListedRevision, is_external: bool) -> Markup {
-    let before = moment_name(&change.timeline, change.revision - 1);
+    let before = moment_name(change.timeline_before.as_ref().unwrap_or(&change.timeline), change.revision - 1);
     let after = moment_name(&change.timeline, change.revision);
 
     let deleted = change.keys.iter().find(|keys| keys.how == "deleted").map(|keys| keys.count);
@@ -212,14 +212,19 @@ fn render_change(change: &ListedRevision, is_external: bool) -> Markup {
     let has_update = change.keys.iter().any(|keys| keys.how == "updated");
     let is_single = matches!(&change.keys[..], [keys] if keys.count == 1);
     let revert = [copy[0], copy[1], copy[2], ("revert", "on")];
-    let can_repair = change.is_restorable && change.is_previous_restorable && !is_external;
+    let is_own = !change.is_lost_in_reset && !change.is_uncertain && change.timeline_before.is_none();
+    let can_repair = change.is_restorable && change.is_previous_restorable && is_own && !is_external;
 
     html! {
         li {
             div title={ "Revision " (change.revision) " of the timeline " (change.timeline.to_string()) } {
                 @if change.is_late { "before " } (format_exact_time(change.time_ms))
             }
-            div { @for keys in &change.keys { (render_keys(keys)) } }
+            div {
+                @for keys in &change.keys { (render_keys(keys)) }
+                @if change.is_lost_in_reset { span.note { "This change was lost in a reset." } }
+                @if change.is_uncertain { span.note { "This change was possibly lost in a reset." } }
+            }
             div.links {
                 @if let (Some(count), true) = (deleted, can_repair) {
                     a.copy-back href=(link_with_all("copy-back", &copy)) {

@@ -89,6 +89,15 @@ impl ArchiveIndex {
         self.segments.iter().filter(move |segment| segment.name.timeline == timeline)
     }
 
+    /// Returns an index of the segments of `timeline` that `is_selected` accepts.
+    #[must_use]
+    pub fn segments_where(&self, timeline: &Timeline, is_selected: impl Fn(&StoredSegment) -> bool) -> Self {
+        Self {
+            segments: self.segments_of(timeline).filter(|one| is_selected(one)).cloned().collect(),
+            bases: Vec::new(),
+        }
+    }
+
     pub fn bases_of<'a>(&'a self, timeline: &Timeline) -> impl Iterator<Item = &'a BaseSnapshot> + use<'a> {
         let timeline = timeline.clone();
         self.bases.iter().filter(move |base| base.timeline == timeline)

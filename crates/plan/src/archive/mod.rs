@@ -5,10 +5,12 @@
 //! - A *timeline* is one history of revisions. A restore, a reset or a rollback starts a new timeline.
 //! - A *window* is a range of revisions that can all be restored. It consists of a base and the segments after it.
 //!
-//! Every decision is made from the names of the files, which [`index::ArchiveIndex`] holds.
+//! Most decisions are made from the names of the files, which [`index::ArchiveIndex`] holds.
 
+pub mod changed_keys;
 pub mod clock;
 pub mod deletions;
+pub mod fate;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod index;
@@ -19,6 +21,7 @@ pub mod name;
 pub mod outline;
 pub mod paged_pruning;
 pub mod prefixes;
+pub mod reading_order;
 pub mod resolve;
 pub mod resume;
 pub mod retention;

@@ -64,10 +64,25 @@ impl TimelineGraph {
 
     /// Adds the timelines from which `history` has diverged, because its earlier moments are there.
     #[must_use]
-    pub fn with_shared_past(&self, mut history: History) -> History {
+    pub fn with_shared_past(&self, history: History) -> History {
+        self.with_past(history, |timeline| self.summary(timeline).diverged_from())
+    }
+
+    /// Like [`Self::with_shared_past`], but also adds the timelines whose data a reset has kept. Such a timeline is a
+    /// separate history if its cluster has continued.
+    #[must_use]
+    pub fn with_kept_past(&self, history: History) -> History {
+        self.with_past(history, |timeline| {
+            let summary = self.summary(timeline);
+            let reset = summary.origin.as_ref().filter(|origin| origin.reason == RecordReason::Reset);
+            summary.diverged_from().or_else(|| reset?.parent.as_ref())
+        })
+    }
+
+    fn with_past<'a>(&self, mut history: History, source: impl Fn(&Timeline) -> Option<&'a ArchivePoint>) -> History {
         let mut at = 0;
         while let Some(timeline) = history.past.get(at) {
-            let shared = self.summary(timeline).diverged_from().filter(|shared| !history.contains(&shared.timeline));
+            let shared = source(timeline).filter(|shared| !history.contains(&shared.timeline));
             let mut earlier = shared.map_or_default(|shared| self.history(&shared.timeline).past);
             earlier.retain(|one| !history.contains(one));
             history.past.extend(earlier);

@@ -12,17 +12,19 @@ use quorate_base::clock;
 use quorate_base::error::AppError;
 use quorate_boltdb::keyspace::KeyChange;
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
+use quorate_plan::archive::changed_keys::{ChangeKind, ChangedKeys};
+use quorate_plan::archive::fate::{ChangeFate, TimelineCuts};
 use quorate_plan::archive::index::StoredSegment;
 use quorate_plan::archive::name::Timeline;
+use quorate_plan::archive::reading_order::{SegmentPart, newest_first};
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::history::graph::History;
 
+use crate::archive::gap::HistoryGap;
+use crate::archive::kept_writes::KeptWrites;
 use crate::archive::reader::{ArchiveReader, MAX_CONCURRENT_READS};
 use crate::archive::segment::{ArchivedRevision, RevisionTime, SegmentFault};
 use crate::kubernetes;
-
-/// The maximum number of keys that are listed for one revision.
-const MAX_LISTED_KEYS: usize = 100;
 
 /// Selects changes.
 #[derive(Clone, Debug)]
@@ -85,46 +87,14 @@ impl ChangeFilter {
     }
 }
 
-/// What happened to a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ChangeKind {
-    Deleted,
-    Created,
-    Updated,
-}
-
-impl ChangeKind {
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Deleted => "deleted",
-            Self::Created => "created",
-            Self::Updated => "updated",
-        }
-    }
-}
-
-/// The selected keys that one revision has changed in the same way.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ChangedKeys {
-    pub count: u64,
-    /// The first keys, in the order in which they were written.
-    pub keys: Vec<Vec<u8>>,
-    /// The lowest key.
-    pub first: Vec<u8>,
-    /// The highest key.
-    pub last: Vec<u8>,
-}
-
 /// The selected changes of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevisionChanges {
     pub point: ArchivePoint,
     pub time: RevisionTime,
-    /// True if the cluster's data lacks the revision, because of a restore or a fork.
-    pub is_discarded: bool,
-    /// True if a clone has written the revision, or if it was lost in a rollback.
-    pub is_diverged: bool,
+    pub fate: ChangeFate,
+    /// Set if the revision before this one is on another timeline.
+    pub timeline_before: Option<Timeline>,
     pub changes: BTreeMap<ChangeKind, ChangedKeys>,
 }
 
@@ -141,8 +111,10 @@ pub struct ChangeList {
     pub stopped_at: Option<(i64, u64)>,
     /// True if the search has reached the oldest segment of every timeline.
     pub is_at_start: bool,
-    /// Says why the current cluster may lack some of these changes, although no restore has discarded them.
-    pub warning: Option<String>,
+    /// Says that the list has changes from the cluster before a reset, or may lack the changes that a reset has kept.
+    pub warnings: Vec<String>,
+    /// The selected revisions at which a reset has kept writes that are not in the archive.
+    pub unarchived: Vec<HistoryGap>,
     /// The revisions of each timeline for which the segments have been listed.
     searched: BTreeMap<Timeline, RangeInclusive<i64>>,
 }
@@ -155,16 +127,22 @@ impl ChangeList {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SearchScope {
+    All,
+    Lacking,
+    PossiblyKept,
+}
+
 /// The state of a search through one timeline, from its newest revision to its oldest.
 struct Search<'a> {
     filter: &'a ChangeFilter,
     timeline: &'a Timeline,
     /// The matching revisions, newest first. It holds one more than the limit if there are more.
     found: Vec<RevisionChanges>,
-    /// The cluster's data lacks the revisions after this one.
-    last_current: i64,
-    /// The revisions after this one are on the other side of a fork.
-    last_own: i64,
+    cuts: TimelineCuts,
+    /// Set if a reset has ended the timeline, and its cluster has archived later revisions.
+    reset: Option<&'a KeptWrites>,
     /// The newest revision that has not been searched yet.
     next: i64,
     is_complete: bool,
@@ -173,7 +151,22 @@ struct Search<'a> {
     stopped_at: Option<(i64, u64)>,
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    fn new(filter: &'a ChangeFilter, timeline: &'a Timeline, cuts: TimelineCuts, begun: Instant) -> Self {
+        Self {
+            filter,
+            timeline,
+            found: Vec::new(),
+            cuts,
+            reset: None,
+            next: *filter.revisions.end(),
+            is_complete: false,
+            begun,
+            hidden: 0,
+            stopped_at: None,
+        }
+    }
+
     /// Checks whether anything can still be learned from changes at or before this revision and time.
     fn wants(&self, revision: i64, time_ms: u64) -> bool {
         let is_in_range = revision >= *self.filter.revisions.start() && time_ms >= *self.filter.times.start();
@@ -206,76 +199,82 @@ impl Search<'_> {
                 1 => ChangeKind::Created,
                 _ => ChangeKind::Updated,
             };
-
-            let keys = changes.entry(kind).or_default();
-            let key = change.record.key;
-            if keys.count == 0 || key < keys.first.as_slice() {
-                key.clone_into(&mut keys.first);
-            }
-            if key > keys.last.as_slice() {
-                key.clone_into(&mut keys.last);
-            }
-            if keys.keys.len() < MAX_LISTED_KEYS {
-                keys.keys.push(key.to_vec());
-            }
-            keys.count += 1;
+            changes.entry(kind).or_default().add(change.record.key);
         }
 
         if !changes.is_empty() {
             let point = ArchivePoint { timeline: self.timeline.clone(), revision: revision.revision };
-            let is_discarded = revision.revision > self.last_current;
-            let is_diverged = revision.revision > self.last_own;
-            self.found.push(RevisionChanges { point, time: revision.time, is_discarded, is_diverged, changes });
+            let fate = self.cuts.fate(revision.revision);
+            self.found.push(RevisionChanges { point, time: revision.time, fate, timeline_before: None, changes });
         }
     }
 }
 
 impl ArchiveReader {
-    /// Returns the timelines whose changes `filter` selects, including those from before a fork.
+    /// Returns the timelines whose changes `filter` selects, including those from before a fork or a reset.
     pub fn listed_history(&self, filter: &ChangeFilter) -> Result<History, AppError> {
         let history = self.select(filter.timeline.as_ref(), "the list of changes")?;
-        Ok(if filter.timeline.is_none() { self.catalog.graph.with_shared_past(history) } else { history })
+        Ok(if filter.timeline.is_none() { self.catalog.graph.with_kept_past(history) } else { history })
     }
 
     /// Returns the newest changes that `filter` selects.
     pub async fn changes(&mut self, filter: &ChangeFilter) -> Result<ChangeList, AppError> {
-        self.list_changes(filter, false).await
+        self.list_changes(filter, SearchScope::All).await
     }
 
     /// Like [`Self::changes`], but only searches the revisions that the cluster's data lacks.
     pub async fn discarded_changes(&mut self, filter: &ChangeFilter) -> Result<ChangeList, AppError> {
-        self.list_changes(filter, true).await
+        self.list_changes(filter, SearchScope::Lacking).await
     }
 
-    async fn list_changes(&mut self, filter: &ChangeFilter, only_discarded: bool) -> Result<ChangeList, AppError> {
+    /// Like [`Self::changes`], but only searches the revisions that the cluster's data may have.
+    pub async fn kept_changes(&mut self, filter: &ChangeFilter) -> Result<ChangeList, AppError> {
+        self.list_changes(filter, SearchScope::PossiblyKept).await
+    }
+
+    async fn list_changes(&mut self, filter: &ChangeFilter, scope: SearchScope) -> Result<ChangeList, AppError> {
         let history = self.listed_history(filter)?;
         let mut list = ChangeList { is_at_start: true, ..ChangeList::default() };
         let begun = clock::monotonic();
         let spans = self.catalog.graph.spans(&history);
+
+        // A named timeline is listed alone and without marks, but the writes that its reset has kept are part of it.
+        let named = filter.timeline.as_ref().filter(|_| scope != SearchScope::Lacking);
+        if let Some(kept) = named.and_then(|named| self.reset_record(named)?.parent.clone())
+            && let Some(reset) = Box::pin(self.kept_writes(&kept.timeline, &filter.revisions)).await?
+            && Some(&reset.boundary.successor) == named
+        {
+            self.add_kept_writes(&mut list, filter, &kept.timeline, &reset, TimelineCuts::NONE);
+        }
+
         for timeline in &history.past {
             let span = spans.iter().find(|span| span.end.timeline == *timeline);
-            let last_kept = span.map_or(0, |span| if span.is_cut { span.end.revision } else { i64::MAX });
-            let last_own = self.catalog.last_own_revision(&history, timeline).unwrap_or(i64::MAX);
-            let last_current = last_kept.min(last_own);
+            let reset = match filter.timeline {
+                Some(_) => None,
+                None => Box::pin(self.kept_writes(timeline, &filter.revisions)).await?,
+            };
+            let cuts = TimelineCuts {
+                fork: self.catalog.last_own_revision(&history, timeline).unwrap_or(i64::MAX),
+                restore: span.map_or(0, |span| if span.is_cut { span.end.revision } else { i64::MAX }),
+                reset: reset.as_ref().map(|reset| reset.cut),
+            };
 
-            let first = if only_discarded { last_current.saturating_add(1) } else { 0 };
-            let revisions = first.max(*filter.revisions.start())..=*filter.revisions.end();
-            if only_discarded && revisions.is_empty() {
+            if let Some(reset) = reset.as_ref().filter(|_| scope != SearchScope::Lacking) {
+                self.add_kept_writes(&mut list, filter, timeline, reset, cuts);
+            }
+
+            let (first, last) = (*filter.revisions.start(), *filter.revisions.end());
+            let revisions = match scope {
+                SearchScope::All => first..=last,
+                SearchScope::Lacking => first.max(cuts.last_possibly_kept().saturating_add(1))..=last,
+                SearchScope::PossiblyKept => first..=last.min(cuts.last_possibly_kept()),
+            };
+            if scope != SearchScope::All && revisions.is_empty() {
                 continue;
             }
 
-            let mut search = Search {
-                filter: &ChangeFilter { revisions, ..filter.clone() },
-                timeline,
-                found: Vec::new(),
-                last_current,
-                last_own,
-                next: *filter.revisions.end(),
-                is_complete: false,
-                begun,
-                hidden: 0,
-                stopped_at: None,
-            };
+            let filter = ChangeFilter { revisions, ..filter.clone() };
+            let mut search = Search { reset: reset.as_ref(), ..Search::new(&filter, timeline, cuts, begun) };
             list.searched.insert(timeline.clone(), self.search_timeline(&mut search).await?);
             list.is_at_start &= !search.is_complete;
             list.revisions.extend(search.found);
@@ -292,12 +291,44 @@ impl ArchiveReader {
         // If any change of a timeline is contested, then so is its newest change.
         for timeline in &history.past {
             let newest = list.revisions.iter().rfind(|change| change.point.timeline == *timeline);
-            if let Some(note) = newest.and_then(|change| self.contested_note(&change.point)) {
-                list.warning.get_or_insert(note);
-            }
+            list.warnings.extend(newest.and_then(|change| self.contested_note(&change.point)));
+        }
+
+        let oldest = list.revisions.first().filter(|_| surplus > 0);
+        let from_ms = oldest.map_or(*filter.times.start(), |oldest| oldest.time.ms);
+        list.unarchived.retain(|gap| gap.overlaps(&filter.revisions, &(from_ms..=*filter.times.end())));
+        for gap in &list.unarchived {
+            let revisions = gap.revisions();
+            let lacking = format!("the writes that a reset has kept at {revisions}");
+            list.warnings.push(format!("the list may be incomplete, because this archive lacks {lacking}"));
         }
 
         Ok(ChangeList { has_more: surplus > 0, stopped_at: list.stopped_at.filter(|_| surplus == 0), ..list })
+    }
+
+    /// Lists the writes that `reset` has kept at the contested revisions of `previous`. They are listed on the later
+    /// timeline, because `previous` names the other cluster's writes.
+    fn add_kept_writes(
+        &self,
+        list: &mut ChangeList,
+        filter: &ChangeFilter,
+        previous: &Timeline,
+        reset: &KeptWrites,
+        cuts: TimelineCuts,
+    ) {
+        // The writes are in memory, so this search needs no time limit.
+        let filter = ChangeFilter { hides_routine: filter.hides_routine.and(Some(Duration::MAX)), ..filter.clone() };
+        let cuts = TimelineCuts { reset: None, ..cuts };
+        let mut search = Search::new(&filter, &reset.boundary.successor, cuts, clock::monotonic());
+        reset.revisions().for_each(|revision| search.visit(&revision));
+
+        if let Some(first) = search.found.last_mut().filter(|one| one.point.revision == reset.cut.shared + 1) {
+            first.timeline_before = Some(previous.clone());
+        }
+
+        list.revisions.extend(search.found);
+        list.hidden += search.hidden;
+        list.unarchived.extend(self.unarchived_writes(previous, reset));
     }
 
     /// Searches one interval between two bases after the other, so that only what is read has to be listed. Returns
@@ -322,17 +353,29 @@ impl ArchiveReader {
         Ok(first..=last)
     }
 
+    /// Returns the segments that continue a search down to the revision `first`, newest first.
+    fn plan_search(&self, search: &Search<'_>, first: i64) -> Vec<SegmentPart> {
+        let plan = |index, allowed| newest_first(index, search.timeline, &(first..=search.next), &allowed);
+        let Some(reset) = search.reset else { return plan(self.index(), 0..=i64::MAX) };
+
+        // The writes that the reset has kept at the contested revisions are listed separately.
+        let previous = self.index().segments_where(search.timeline, |segment| !reset.boundary.has_written(segment));
+        let later = plan(self.index(), reset.boundary.kept + 1..=i64::MAX);
+        [later, plan(&previous, reset.contested()), plan(self.index(), 0..=reset.cut.shared)].concat()
+    }
+
     /// Continues a search down to the revision `first`, or until it finds a damaged segment, which it returns.
     async fn search(
         &self,
         search: &mut Search<'_>,
         first: i64,
     ) -> Result<Option<(StoredSegment, SegmentFault)>, AppError> {
-        let cover = self.index().cover(search.timeline, first, search.next).segments.into_iter().rev();
-        let cover: Vec<_> = cover.filter(|one| one.name.first_ms <= *search.filter.times.end()).cloned().collect();
-        let fetches = stream::iter(cover).map(|stored| async move { (self.fetch(&stored).await, stored) });
+        let mut planned = self.plan_search(search, first);
+        planned.retain(|part| part.segment.name.first_ms <= *search.filter.times.end());
+
+        let fetches = stream::iter(planned).map(|part| async move { (self.fetch(&part.segment).await, part) });
         let mut fetches = fetches.buffered(MAX_CONCURRENT_READS);
-        while let Some((file, stored)) = fetches.next().await {
+        while let Some((file, SegmentPart { segment: stored, allowed })) = fetches.next().await {
             if !search.wants(stored.name.last, stored.name.last_ms) {
                 search.is_complete = true;
                 break;
@@ -341,8 +384,8 @@ impl ArchiveReader {
                 Ok(segment) => segment,
                 Err(why) => return Ok(Some((stored, why))),
             };
-            let newest = search.next;
-            segment.revisions().rev().filter(|one| one.revision <= newest).for_each(|one| search.visit(&one));
+            let wanted = *allowed.start()..=search.next.min(*allowed.end());
+            segment.revisions().rev().filter(|one| wanted.contains(&one.revision)).for_each(|one| search.visit(&one));
         }
         Ok(None)
     }

@@ -1,6 +1,7 @@
 //! Describes a part of the current history that the archive cannot vouch for.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use quorate_plan::archive::name::Timeline;
 
@@ -32,13 +33,27 @@ pub struct HistoryGap {
     pub to_ms: u64,
 }
 
-impl fmt::Display for HistoryGap {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let revisions = match self.first {
+impl HistoryGap {
+    /// Checks whether the gap may hide a change in these ranges of revisions and Unix milliseconds.
+    #[must_use]
+    pub fn overlaps(&self, revisions: &RangeInclusive<i64>, times: &RangeInclusive<u64>) -> bool {
+        let is_in_range = self.first.unwrap_or(self.last) <= *revisions.end() && self.last >= *revisions.start();
+        is_in_range && self.from_ms <= *times.end() && self.to_ms >= *times.start()
+    }
+
+    /// Names the revisions, as in "revisions 4 to 7".
+    pub(super) fn revisions(&self) -> String {
+        match self.first {
             Some(first) if first == self.last => format!("revision {first}"),
             Some(first) => format!("revisions {first} to {}", self.last),
             None => format!("some revisions up to {}", self.last),
-        };
+        }
+    }
+}
+
+impl fmt::Display for HistoryGap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let revisions = self.revisions();
         let from = zoned_second(self.from_ms);
         let to = zoned_second(self.to_ms);
         let period = if self.from_ms == 0 { format!("before {to}") } else { format!("between {from} and {to}") };

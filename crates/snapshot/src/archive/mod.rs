@@ -11,6 +11,7 @@
 //! | Read the files that the catalog has found | `reader` |
 //! | Resolve a moment such as `@-15m`, and turn it into a snapshot | `lookup`, then `restore`, `downloads`, `attempt` and `replay` |
 //! | List what changed, and suggest how to undo a deletion | `changes`, `key_times`, `namespace_search` |
+//! | Tell the writes that a reset has kept from the previous cluster's | `uncommitted`, `kept_writes` |
 //! | Go back through the current history, and report its gaps | `walk`, `base`, `gap` |
 //! | Find deleted keys with their last values, or the last change | `deleted`, `spool` |
 //! | Follow Kubernetes objects back past their marks and status updates | `versions`, `object_search`, `edit_search`, `terminating` |
@@ -34,6 +35,7 @@ pub mod edit_search;
 pub mod error;
 mod fork;
 pub mod gap;
+mod kept_writes;
 mod key_times;
 pub mod listing;
 pub mod live;

@@ -101,14 +101,26 @@ impl ArchiveReader {
         Some(keys)
     }
 
-    /// Counts the changes after `revision`, for at most about `timeout`. It only reads segments.
-    pub async fn changes_after(&mut self, revision: i64, timeout: Duration) -> Result<DiscardedChanges, AppError> {
+    /// Counts the changes that the current data has and `point` lacks, for at most about `timeout`. It only reads
+    /// segments.
+    pub async fn changes_after(
+        &mut self,
+        point: &ArchivePoint,
+        timeout: Duration,
+    ) -> Result<DiscardedChanges, AppError> {
+        // If the current data has left the timeline before `point`, it has other changes at the revisions in between.
+        let spans = self.catalog.graph.spans(&self.select(None, "the list of changes")?);
+        let span = spans.iter().position(|span| span.end.timeline == point.timeline);
+        let left_at = span.filter(|age| *age > 0).and_then(|age| spans.get(age)).map(|span| span.end.revision);
+        let revision = point.revision.min(left_at.unwrap_or(i64::MAX));
+        let is_contested = self.contesting_reset(point).is_some_and(|reset| reset.committed < revision);
+
         let filter = ChangeFilter::default();
         let begun = clock::monotonic();
         let mut walk = HistoryWalk::new(self, &filter, None, None)?;
 
         let mut counts = PrefixCounts::default();
-        let mut complete = true;
+        let mut complete = span.is_some() && !is_contested;
         while walk.position.revision > revision && begun.elapsed() < timeout {
             match walk.next().await? {
                 None => break,

@@ -22,14 +22,22 @@ pub(super) struct ResetBoundary {
     pub kept: i64,
     /// The server that was reset, if the reset's record is available.
     node: Option<String>,
+    /// That server may have rejoined the previous cluster, and archived its writes, after this time.
+    left_ms: u64,
     /// A timeline whose data descends from the reset.
     pub successor: Timeline,
 }
 
 impl ResetBoundary {
+    /// Checks whether the reset's record is available.
+    pub(super) const fn is_recorded(&self) -> bool {
+        self.node.is_some()
+    }
+
     /// Checks whether `segment` is known to have the writes that the reset has kept.
     pub(super) fn has_written(&self, segment: &StoredSegment) -> bool {
-        self.node.as_deref() == Some(segment.name.node())
+        let name = &segment.name;
+        self.node.as_deref() == Some(name.node()) && (name.is_provisional() || name.first_ms <= self.left_ms)
     }
 }
 
@@ -66,7 +74,10 @@ impl ArchiveReader {
             let applied = remembered.filter(|range| range.kept == kept).map(|range| range.applied);
             let committed = reset.committed.or(applied).unwrap_or(kept);
             let node = Some(reset.node.clone());
-            return Some(ResetBoundary { committed, kept, node, successor: reset.timeline.clone() });
+
+            // Version 0.7.0 archived the kept writes in an ordinary segment, after it had recorded the reset.
+            let left_ms = if reset.committed.is_some() { reset.time_ms } else { u64::MAX };
+            return Some(ResetBoundary { committed, kept, node, left_ms, successor: reset.timeline.clone() });
         }
 
         // Without a bucket, only the server that was reset has the record. If another record names the cluster as its
@@ -78,7 +89,7 @@ impl ArchiveReader {
         }
 
         let range = remembered?;
-        Some(ResetBoundary { committed: range.applied, kept: range.kept, node: None, successor: own.head })
+        Some(ResetBoundary { committed: range.applied, kept: range.kept, node: None, left_ms: 0, successor: own.head })
     }
 
     /// Returns the reset whose data may differ from the archive's data at `point`.
@@ -88,12 +99,16 @@ impl ArchiveReader {
             return Some(reset);
         }
 
+        let committed = ArchivePoint { timeline: point.timeline.clone(), revision: reset.committed };
+        self.has_other_files_after(&committed, &reset).then_some(reset)
+    }
+
+    /// Checks whether a file has revisions after `point` that may differ from those that `reset` has kept.
+    pub(super) fn has_other_files_after(&self, point: &ArchivePoint, reset: &ResetBoundary) -> bool {
         let files = self.catalog.seen();
-        let has_other_segment = files
-            .segments_of(&point.timeline)
-            .any(|segment| segment.name.last > reset.committed && !reset.has_written(segment));
-        let has_later_base = files.bases_of(&point.timeline).any(|base| base.revision > reset.committed);
-        (has_other_segment || has_later_base).then_some(reset)
+        let mut others = files.segments_of(&point.timeline).filter(|segment| !reset.has_written(segment));
+        others.any(|segment| segment.name.last > point.revision)
+            || files.bases_of(&point.timeline).any(|base| base.revision > point.revision)
     }
 
     /// Returns the point at which this cluster has the same revision as `point`, if it may have other data there.
@@ -132,7 +147,9 @@ impl ArchiveReader {
         let ResetBoundary { committed, kept, .. } = self.contesting_reset(point)?;
         let ArchivePoint { timeline, revision } = point;
 
-        let consequence = if *revision > kept {
+        let consequence = if *revision > kept && committed < kept {
+            format!("The reset has kept none of its writes after revision {kept}, and possibly none after {committed}")
+        } else if *revision > kept {
             format!("The reset has only kept the data up to revision {kept}")
         } else {
             format!("The reset may have kept other writes after revision {committed}")

@@ -69,7 +69,7 @@ pub async fn period_warnings(reader: &mut ArchiveReader, filter: &ChangeFilter) 
     ];
     let Ok(selected) = reader.select(filter.timeline.as_ref(), "the list of changes") else { return warnings };
     // A period that ends on a named timeline can begin on an earlier timeline.
-    let history = reader.catalog.graph.with_shared_past(reader.catalog.graph.history(&selected.head));
+    let history = reader.catalog.graph.with_kept_past(reader.catalog.graph.history(&selected.head));
     for (flag, &revision, _) in limits.into_iter().filter(|(_, given, unlimited)| given != unlimited) {
         if reader.timelines_with(&history, revision).await.is_ok_and(|timelines| timelines.is_empty()) {
             warnings.push(format!(

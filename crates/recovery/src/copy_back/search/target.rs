@@ -296,7 +296,7 @@ async fn before_last_change(
         request.matching = KeyMatch::Key;
     } else if is_undecided {
         let times = time.ms.saturating_sub(DELETED_KEY_SEARCH_MS)..=u64::MAX;
-        if reader.changes(&ChangeFilter { is_exact: true, times, limit: 0, ..filter.clone() }).await?.has_more {
+        if reader.kept_changes(&ChangeFilter { is_exact: true, times, limit: 0, ..filter.clone() }).await?.has_more {
             request.matching = KeyMatch::Key;
             return Box::pin(before_last_change(request, args, archive)).await;
         }
@@ -526,7 +526,7 @@ async fn open(request: &mut RepairRequest<'_>, args: &RevertOptions<'_>) -> Resu
     if args.delete_created && !has_later_changes && has_changed_keys.is_none() {
         let later =
             ChangeFilter { revisions: point.revision + 1..=request.live.revision, limit: 1, ..request.scope.filter() };
-        has_later_changes = reader.changes(&later).await.is_ok_and(|list| !list.revisions.is_empty());
+        has_later_changes = reader.kept_changes(&later).await.is_ok_and(|list| !list.revisions.is_empty());
     }
 
     Ok(RevertTarget { point, state, until, description, head, has_later_changes, is_narrowed, changed, notes })

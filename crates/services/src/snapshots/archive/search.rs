@@ -13,10 +13,12 @@ use quorate_base::clock;
 use quorate_base::error::{AppError, ErrorCode, ErrorReport, diagnostic};
 use quorate_base::text::{escape_control, is_control};
 use quorate_etcd::keys::QUORATE_KEY_PREFIX;
+use quorate_plan::archive::changed_keys::{ChangeKind, ChangedKeys};
+use quorate_plan::archive::fate::ChangeFate;
 use quorate_plan::archive::index::{ArchiveIndex, ArchiveWindow};
 use quorate_plan::archive::moment::ArchivePosition;
 use quorate_plan::archive::resolve::{ArchivePoint, NearestWindows, nearest_to_revision, nearest_to_time};
-use quorate_snapshot::archive::changes::{ChangeFilter, ChangeKind, ChangedKeys, RevisionChanges};
+use quorate_snapshot::archive::changes::{ChangeFilter, RevisionChanges};
 use quorate_snapshot::archive::reader::{ArchiveFreshness, ArchiveReader};
 use quorate_snapshot::display::{escape_key, unescape_key};
 
@@ -262,7 +264,8 @@ async fn list_changes(
         found.extend(list.revisions.into_iter().rev());
         response.has_more = list.has_more || found.len() > MAX_LISTED_REVISIONS;
         response.hidden_changes += list.hidden;
-        response.notes.extend(list.warning.filter(|warning| !response.notes.contains(warning)));
+        let warnings: Vec<_> = list.warnings.into_iter().filter(|warning| !response.notes.contains(warning)).collect();
+        response.notes.extend(warnings);
         response.stopped_at = list.stopped_at.map(|(revision, time_ms)| SearchPosition { time_ms, revision });
         if response.has_more || response.stopped_at.is_some() {
             break;
@@ -296,8 +299,11 @@ async fn list_revisions(
 }
 
 fn to_listed(found: &RevisionChanges, windows: &[ArchiveWindow]) -> ListedRevision {
-    let RevisionChanges { point, time, changes, .. } = found;
-    let previous = ArchivePoint { timeline: point.timeline.clone(), revision: point.revision - 1 };
+    let RevisionChanges { point, time, fate, timeline_before, changes } = found;
+    let previous = ArchivePoint {
+        timeline: timeline_before.as_ref().unwrap_or(&point.timeline).clone(),
+        revision: point.revision - 1,
+    };
     let to_keys = |(kind, keys): (&ChangeKind, &ChangedKeys)| ListedKeys {
         how: kind.word().to_owned(),
         count: keys.count,
@@ -309,6 +315,9 @@ fn to_listed(found: &RevisionChanges, windows: &[ArchiveWindow]) -> ListedRevisi
         revision: point.revision,
         time_ms: time.ms,
         is_late: time.is_late,
+        is_lost_in_reset: *fate == ChangeFate::LostInReset,
+        is_uncertain: *fate == ChangeFate::Uncertain,
+        timeline_before: timeline_before.clone(),
         is_restorable: contains(windows, point),
         is_previous_restorable: contains(windows, &previous),
         prefix: printable_prefix(changes.values().flat_map(|keys| [keys.first.as_slice(), keys.last.as_slice()])),
