@@ -372,6 +372,9 @@ pub struct SnapshotsStatus {
     pub dir: String,
     /// The latest snapshot that passed verification and has not changed since.
     pub last_good: Option<GoodSnapshot>,
+    /// True if the server has not read its snapshot directory yet, so that `last_good` is unknown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unlisted: bool,
     /// The last time that any snapshot passed verification, in RFC 3339 format.
     pub last_verified: Option<String>,
     /// The number of failures since the last successful snapshot.

@@ -167,6 +167,7 @@ fn risk_key_figure(risk: &DataAtRisk) -> Markup {
 fn backups_key_figure(status: &ServerStatus, health: &HealthSummary, now: u64) -> Markup {
     let taken = health.snapshot.iter().chain(&health.upload).filter_map(|last| parse_time(&last.created)).max();
     let taken = taken.map(|at| format_ago(at, now));
+    let absence = if status.snapshots.is_unlisted { "not listed yet" } else { "none yet" };
     html! {
         div {
             dt { "Backups" }
@@ -174,7 +175,7 @@ fn backups_key_figure(status: &ServerStatus, health: &HealthSummary, now: u64) -
                 dd { a href="timeline" { "since " (format_time(from_ms / 1000, now)) } }
                 dd { @if let Some(taken) = taken { "last snapshot " (taken) } @else { "in the archive of changes" } }
             } @else {
-                dd { a href="snapshots" { (taken.as_deref().unwrap_or("none yet")) } }
+                dd { a href="snapshots" { (taken.as_deref().unwrap_or(absence)) } }
             }
             @if status.snapshots.failures > 0 { dd { span.is.attention { "the last snapshot failed" } } }
         }

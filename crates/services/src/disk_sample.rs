@@ -14,7 +14,7 @@ use quorate_base::datadir::DataDir;
 use quorate_base::durable::DirHandle;
 use quorate_base::error::ErrorReport;
 use quorate_base::host::disk::{DiskUsage, MountedFileSystem, mount_of};
-use quorate_base::{clock, host};
+use quorate_base::{clock, faults, host};
 use quorate_config::S3Config;
 use quorate_etcd::cluster;
 use quorate_pki::{PEER_CA, PEER_LEAF, SERVER_CA, SERVER_LEAF};
@@ -62,6 +62,8 @@ pub struct DiskSample {
     pub s3: Option<Result<String, String>>,
     /// The newest good snapshot, if the caller asked for it.
     pub last_good: Option<Manifest>,
+    /// True if the sample has looked for that snapshot. It is false until the first sample is complete.
+    pub has_listed_snapshots: bool,
     /// The first missing file among the certificates and keys that etcd needs for new connections.
     pub lost_certificate: Option<PathBuf>,
     /// The settings with which this server could not rejoin if it lost its data.
@@ -212,6 +214,8 @@ fn lost_certificate(data: &DataDir) -> Option<PathBuf> {
 fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config) -> DiskSample {
     let config = &context.config;
     let data = &context.data;
+    let _ = faults::point("disk::sample");
+
     DiskSample {
         free: host::free_bytes(&data.storage()),
         cluster_id: cluster::record_file::load(data)
@@ -233,6 +237,7 @@ fn take_sample(context: &ServerContext, snapshots: Option<&Path>, s3: &S3Config)
             Err(error) => s3.is_on.then(|| Err(ErrorReport::of(&error).to_string())),
         },
         last_good: snapshots.and_then(|dir| service::last_good_in(dir, data, &config.node_name)),
+        has_listed_snapshots: snapshots.is_some(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_base::error::ErrorCode;
 
-use crate::kit::{Access, Cluster, Etcd, Node, Writer, delete_dir, eventually};
+use crate::kit::{Access, Cluster, Etcd, FaultHold, Node, Writer, delete_dir, eventually};
 
 crate::matrix!(founders_begin_one_cluster_at_once: v3_4);
 crate::matrix!(a_second_server_joins_with_the_token_and_both_vote: usual);
@@ -207,9 +207,18 @@ fn a_server_that_starts_without_a_quorum_knows_its_snapshots_and_their_schedule(
     cluster[1].etcdctl(&["put", "a", "1"]);
     cluster[1].quorate(&["etcd-snapshot", "save"]).succeeds();
     cluster.stop();
+
+    // A slow disk must not make the snapshots seem absent.
+    let hold = FaultHold::new();
+    cluster[1].env.push(("FAILPOINTS".into(), hold.at("disk::sample")));
     cluster[1].start();
-    let first = eventually("a status", || Some(cluster[1].quorate(&["status"]).out).filter(|out| !out.is_empty()));
-    assert!(first.contains("last good") && !first.contains("no schedule"), "{first}");
+    let status = || cluster[1].quorate(&["status"]).out;
+    let first = eventually("a status", || Some(status()).filter(|out| !out.is_empty()));
+    assert!(first.contains("still listing"), "{first}");
+
+    hold.release();
+    let listed = eventually("the snapshots", || Some(status()).filter(|out| !out.contains("still listing")));
+    assert!(listed.contains("last good") && !listed.contains("no schedule"), "{listed}");
     cluster[1].stop();
 }
 

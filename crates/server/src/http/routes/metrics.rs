@@ -43,8 +43,7 @@ pub async fn metrics(State(server): State<Arc<ServerState>>) -> Reply<TextReply>
     server.view.refresh_if_stale();
     let wal_fsync = server.context.metrics.fsync_histogram(etcd_metrics::MAX_SAMPLE_AGE).await.quantile_99();
     users::observe(&server.snapshots, false).await;
-    let s3 = server.snapshots.settings().s3;
-    let sample = server.disk_sampler.sample(&server.context, None, s3).await;
+    let sample = status::sample_with_snapshots(&server).await;
     let mut status = status::build_status(&server, &sample, condition::assess_now(&server));
     status.warnings = status::all_warnings(&server, &sample, &status).await;
 

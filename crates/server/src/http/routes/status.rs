@@ -198,6 +198,11 @@ async fn build_own_status(state: &ServerState, sample: &DiskSample) -> ServerSta
 
 async fn sample_disk(state: &ServerState) -> Arc<DiskSample> {
     quorate_services::snapshots::service::check_history(&state.snapshots).await;
+    sample_with_snapshots(state).await
+}
+
+/// Samples the disk. Requests share their samples, so each must ask for everything that the status needs.
+pub(super) async fn sample_with_snapshots(state: &ServerState) -> Arc<DiskSample> {
     // The snapshot service only lists the directory once etcd has served. Until then, read the snapshots from disk.
     let is_listed = state.snapshots.history().plain_snapshots.is_some();
     let snapshots = (!is_listed).then(|| quorate_services::snapshots::service::dir(&state.snapshots));
@@ -400,6 +405,7 @@ fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus
         suspect_folder: state.snapshots.suspect_folder.borrow().clone(),
         other_timelines,
         dir: quorate_services::snapshots::service::dir(&state.snapshots).display().to_string(),
+        is_unlisted: history.plain_snapshots.is_none() && !sample.has_listed_snapshots,
         last_good: history.last_good.or_else(|| sample.last_good.clone()).map(|manifest| GoodSnapshot {
             name: manifest.name,
             created: manifest.created,
