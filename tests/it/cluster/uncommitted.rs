@@ -236,7 +236,9 @@ fn writes_from(listed: &Value, revision: &str) -> Vec<String> {
         let key = change.get("created").or(change.get("updated")).map(|keys| keys["keys"][0]["key"].as_str().unwrap());
         let fate = ["discarded", "uncertain"].into_iter().find(|fate| change[format!("is_{fate}")] == true);
 
-        if let Some(key @ ("key" | "late")) = key.filter(|_| offset >= 0) {
+        if offset >= 0
+            && let Some(key @ ("key" | "late")) = key
+        {
             writes.push(format!("+{offset} {key} {}", fate.unwrap_or("kept")));
         }
     }

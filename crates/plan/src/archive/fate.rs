@@ -38,8 +38,8 @@ pub struct ResetCut {
 }
 
 impl ResetCut {
-    /// Compares the digests of the revisions after `committed` up to `kept`. `own` has those of the member that was
-    /// reset, and `others` those of the previous cluster. Either may lack any revision.
+    /// Compares the revisions after `committed` up to `kept`. `own` has the digests from the member that was reset, and
+    /// `others` has the digests from the previous cluster. Any revision may be missing from either map.
     ///
     /// Two Raft logs share a prefix, so a write that recurs after a difference is a coincidence.
     #[must_use]

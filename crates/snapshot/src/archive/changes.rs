@@ -239,10 +239,11 @@ impl ArchiveReader {
         let spans = self.catalog.graph.spans(&history);
 
         // A named timeline is listed alone and without marks, but the writes that its reset has kept are part of it.
-        let named = filter.timeline.as_ref().filter(|_| scope != SearchScope::Lacking);
-        if let Some(kept) = named.and_then(|named| self.reset_record(named)?.parent.clone())
+        if scope != SearchScope::Lacking
+            && let Some(named) = &filter.timeline
+            && let Some(kept) = self.reset_record(named).and_then(|record| record.parent.clone())
             && let Some(reset) = Box::pin(self.kept_writes(&kept.timeline, &filter.revisions)).await?
-            && Some(&reset.boundary.successor) == named
+            && reset.boundary.successor == *named
         {
             self.add_kept_writes(&mut list, filter, &kept.timeline, &reset, TimelineCuts::NONE);
         }
@@ -259,11 +260,14 @@ impl ArchiveReader {
                 reset: reset.as_ref().map(|reset| reset.cut),
             };
 
-            if let Some(reset) = reset.as_ref().filter(|_| scope != SearchScope::Lacking) {
+            if scope != SearchScope::Lacking
+                && let Some(reset) = &reset
+            {
                 self.add_kept_writes(&mut list, filter, timeline, reset, cuts);
             }
 
-            let (first, last) = (*filter.revisions.start(), *filter.revisions.end());
+            let first = *filter.revisions.start();
+            let last = *filter.revisions.end();
             let revisions = match scope {
                 SearchScope::All => first..=last,
                 SearchScope::Lacking => first.max(cuts.last_possibly_kept().saturating_add(1))..=last,
@@ -294,7 +298,7 @@ impl ArchiveReader {
             list.warnings.extend(newest.and_then(|change| self.contested_note(&change.point)));
         }
 
-        let oldest = list.revisions.first().filter(|_| surplus > 0);
+        let oldest = if surplus > 0 { list.revisions.first() } else { None };
         let from_ms = oldest.map_or(*filter.times.start(), |oldest| oldest.time.ms);
         list.unarchived.retain(|gap| gap.overlaps(&filter.revisions, &(from_ms..=*filter.times.end())));
         for gap in &list.unarchived {

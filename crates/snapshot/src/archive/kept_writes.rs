@@ -1,4 +1,4 @@
-//! Tells the writes that a reset has kept from those of the previous cluster, for a list of changes.
+//! Separates the writes that a reset has kept from the previous cluster's writes, so that both can be listed.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -42,8 +42,9 @@ impl KeptWrites {
 fn digests(segments: &[Segment], revisions: &RangeInclusive<i64>) -> BTreeMap<i64, RevisionDigest> {
     // A segment also has the digest of the revision before its first.
     let known = |segment: &Segment| -> Vec<_> {
-        let ends = segment.revisions().flat_map(|one| [one.revision - 1, one.revision]);
-        ends.filter(|one| revisions.contains(one)).filter_map(|one| Some((one, segment.digest(one)?))).collect()
+        let before = segment.revisions().next().map(|first| first.revision - 1);
+        let all = before.into_iter().chain(segment.revisions().map(|one| one.revision));
+        all.filter(|one| revisions.contains(one)).filter_map(|one| Some((one, segment.digest(one)?))).collect()
     };
     segments.iter().flat_map(known).collect()
 }

@@ -321,11 +321,10 @@ impl ArchiveReader {
             return false;
         }
 
-        let is_other = |one: &&StoredSegment| {
+        let is_other = |one: &StoredSegment| {
             one.name.writer != name.writer && one.name.last >= name.first && one.name.first <= name.last
         };
-        let segments = self.index().segments_of(&name.timeline).filter(is_other).cloned().collect();
-        let others = ArchiveIndex { segments, bases: Vec::new() };
+        let others = self.index().segments_where(&name.timeline, is_other);
         // The server that recorded a revision first has the best time for it.
         let is_earlier = others.segments.iter().any(|one| one.name.first_ms + MAX_RECEIVE_DELAY_MS < name.first_ms);
         let is_replaced = is_earlier && others.cover(&name.timeline, name.first, name.last).missing.is_empty();
