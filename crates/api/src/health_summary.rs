@@ -20,6 +20,8 @@ pub struct HealthSummary {
     pub database: Option<DatabaseUsage>,
     /// The newest good snapshot of any server that responds.
     pub snapshot: Option<GoodSnapshot>,
+    /// True if such a server has not listed its snapshots yet, so that it may have a newer snapshot.
+    pub is_listing_snapshots: bool,
     /// The newest upload of any such server to the configured bucket and folder.
     pub upload: Option<GoodSnapshot>,
     /// The oldest moment of this cluster that the archive can restore, in Unix milliseconds.
@@ -71,6 +73,7 @@ impl HealthSummary {
             writes: status.external.is_none().then(|| describe_writes(status)),
             database,
             snapshot: snapshots.max_by_key(|snapshot| &snapshot.created).cloned(),
+            is_listing_snapshots: status.snapshots.is_unlisted || others().any(|server| server.is_listing_snapshots),
             upload: uploads.max_by_key(|upload| &upload.created).cloned(),
             restorable_from_ms: windows.map(|window| window.from_ms).min(),
         }

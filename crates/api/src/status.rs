@@ -193,6 +193,7 @@ pub enum Reachability {
 
 /// One server in the cluster, as seen by the responding server.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a field of the response")]
 pub struct ServerView {
     pub node: String,
     /// The member ID, in hexadecimal.
@@ -234,6 +235,9 @@ pub struct ServerView {
     /// The newest good snapshot of another server, if its control API responds.
     #[serde(default)]
     pub last_snapshot: Option<GoodSnapshot>,
+    /// True if another server has not read its snapshot directory yet, so that `last_snapshot` is unknown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_listing_snapshots: bool,
     /// The last snapshot that another server has uploaded, if its control API responds.
     #[serde(default)]
     pub last_upload: Option<GoodSnapshot>,

@@ -167,7 +167,7 @@ fn risk_key_figure(risk: &DataAtRisk) -> Markup {
 fn backups_key_figure(status: &ServerStatus, health: &HealthSummary, now: u64) -> Markup {
     let taken = health.snapshot.iter().chain(&health.upload).filter_map(|last| parse_time(&last.created)).max();
     let taken = taken.map(|at| format_ago(at, now));
-    let absence = if status.snapshots.is_unlisted { "not listed yet" } else { "none yet" };
+    let absence = if health.is_listing_snapshots { "not listed yet" } else { "none yet" };
     html! {
         div {
             dt { "Backups" }

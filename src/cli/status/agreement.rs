@@ -135,6 +135,14 @@ fn every_presenter_counts_the_other_servers() {
 }
 
 #[test]
+fn snapshots_that_another_server_has_not_listed_are_not_absent() {
+    let servers = vec![ServerView { is_listing_snapshots: true, ..ServerView::default() }];
+    let status = ServerStatus { archive: None, servers, ..status_of(&ServerFacts::default()) };
+    let [table, _, overview] = outputs(&status);
+    assert!(table.contains("still listing") && overview.contains("not listed yet"), "{table}\n{overview}");
+}
+
+#[test]
 fn healthy_status_is_short() {
     let text = brief::render(&status_of(&ServerFacts::default()));
     assert!(text.lines().count() <= 6 && !text.contains("revision"), "{text}");

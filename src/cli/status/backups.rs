@@ -140,7 +140,7 @@ fn describe_snapshot(snapshot: &GoodSnapshot, is_verbose: bool) -> String {
 pub(super) fn snapshots(snapshots: &SnapshotsStatus, health: &HealthSummary, is_verbose: bool) -> String {
     let last = match &health.snapshot {
         Some(last) => format!("last good snapshot {}", describe_snapshot(last, is_verbose)),
-        None if snapshots.is_unlisted => "this server is still listing its snapshots".to_owned(),
+        None if health.is_listing_snapshots => "a server is still listing its snapshots".to_owned(),
         None if health.restorable_from_ms.is_some() => {
             "no snapshot on the running servers, except in the archive".into()
         }

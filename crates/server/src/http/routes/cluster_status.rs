@@ -110,6 +110,7 @@ pub(super) fn server_view(seen: &ObservedServer, status: Option<&PolledStatus>) 
         clock_offset_ms: seen.clock.map(|clock| clock.millis),
         certificates: status.map_or_default(|status| status.certificates.clone()),
         last_snapshot: status.and_then(|status| status.snapshots.last_good.clone()),
+        is_listing_snapshots: status.is_some_and(|status| status.snapshots.is_unlisted),
         last_upload: status.and_then(|status| status.snapshots.s3.as_ref()?.last.clone()),
     }
 }
