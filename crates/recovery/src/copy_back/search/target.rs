@@ -295,8 +295,9 @@ async fn before_last_change(
     if is_undecided && found.named_key_revisions.contains(&last.revision) {
         request.matching = KeyMatch::Key;
     } else if is_undecided {
+        // A write that a restore or a reset has discarded also shows that the operator means a key.
         let times = time.ms.saturating_sub(DELETED_KEY_SEARCH_MS)..=u64::MAX;
-        if reader.kept_changes(&ChangeFilter { is_exact: true, times, limit: 0, ..filter.clone() }).await?.has_more {
+        if reader.changes(&ChangeFilter { is_exact: true, times, limit: 0, ..filter.clone() }).await?.has_more {
             request.matching = KeyMatch::Key;
             return Box::pin(before_last_change(request, args, archive)).await;
         }
