@@ -167,6 +167,13 @@ impl TimelineRecord {
         Self { disputed: Some(split.clone()), ..record }
     }
 
+    /// Checks whether the timeline began with a reset that may have kept other writes than its parent has at the same
+    /// revisions. The record of a version before 0.8.0 does not rule that out.
+    #[must_use]
+    pub fn may_keep_uncommitted_writes(&self) -> bool {
+        self.reason == RecordReason::Reset && self.committed < self.parent.as_ref().map(|kept| kept.revision)
+    }
+
     /// Adds that the timeline has left the timeline of `shared`, which is the last point that both are known to have.
     #[must_use]
     pub fn diverging(self, shared: ArchivePoint, cause: DivergenceCause) -> Self {
@@ -201,4 +208,24 @@ pub struct KnownRecord {
     pub id: String,
     pub record: TimelineRecord,
     pub trust: Trust,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::fixtures::{point, timeline};
+
+    #[test]
+    fn only_a_reset_beyond_its_committed_revision_may_keep_uncommitted_writes() {
+        for (reason, committed, expected) in [
+            (RecordReason::Reset, Some(8), true),
+            (RecordReason::Reset, None, true),
+            (RecordReason::Reset, Some(11), false),
+            (RecordReason::Restored, None, false),
+        ] {
+            let record = TimelineRecord::new(timeline("b"), reason, "on-b", 0);
+            let record = TimelineRecord { parent: Some(point("a", 11)), committed, ..record };
+            assert_eq!(record.may_keep_uncommitted_writes(), expected, "{reason:?}, {committed:?}");
+        }
+    }
 }

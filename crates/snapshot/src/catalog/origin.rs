@@ -99,7 +99,8 @@ impl Catalog {
         let last = claimed.fold(self.graph.summary(&parent.timeline).last_revision, i64::max);
         let count = usize::try_from(last - parent.revision).ok().filter(|count| *count > 0)?;
         let servers = self.describe_other_servers(&parent.timeline, &origin.timeline);
-        Some(format!("discarded {}{servers}", plural(count, "later revision")))
+        let at_least = if origin.may_keep_uncommitted_writes() { "at least " } else { "" };
+        Some(format!("discarded {at_least}{}{servers}", plural(count, "later revision")))
     }
 
     /// Like [`Self::describe_servers`], but returns nothing if they are among the servers of `named`.
