@@ -1,9 +1,11 @@
 //! Warns if a list of changes is incomplete, so that it is not taken as proof, and names the servers that have more.
 
-use quorate_api::archive_search::ListedRevision;
+use std::ops::Range;
+
+use quorate_api::archive_search::{ArchiveSearchResponse, ListedRevision};
 use quorate_api::client::other_archives;
 use quorate_base::datadir::DataDir;
-use quorate_plan::archive::index::ArchiveIndex;
+use quorate_plan::archive::index::{ArchiveIndex, ArchiveWindow};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::history::graph::History;
 use quorate_snapshot::archive::changes::{ChangeFilter, ChangeList, RevisionChanges};
@@ -65,7 +67,7 @@ fn gap_after_fork(reader: &ArchiveReader, index: &ArchiveIndex, timeline: &Timel
 }
 
 /// Revisions that are missing from a list.
-#[derive(serde::Serialize)]
+#[derive(PartialEq, Eq, serde::Serialize)]
 pub(super) struct ListedGap {
     timeline: Timeline,
     first_revision: i64,
@@ -79,6 +81,38 @@ impl ListedGap {
         let first_revision = gap.first.unwrap_or(gap.last);
         Self { timeline: gap.timeline.clone(), first_revision, last_revision: gap.last, servers }
     }
+}
+
+/// Returns when each part of another server's `window` that `index` lacks has ended, if that was within `period`. The
+/// end of the timeline `head` is left out, because this server is still recording it.
+fn gap_ends(index: &ArchiveIndex, window: &ArchiveWindow, head: &Timeline, period: &Range<u64>) -> Vec<u64> {
+    let timeline = &window.timeline;
+    let missing = index.cover(timeline, window.first_revision.saturating_add(1), window.last_revision).missing;
+
+    let ends = missing.iter().filter_map(|gap| match index.segment_with(timeline, gap.end().saturating_add(1)) {
+        Some(resumed) => Some(resumed.name.first_ms),
+        None => (timeline != head).then_some(window.to_ms),
+    });
+    ends.filter(|end_ms| period.contains(end_ms)).collect()
+}
+
+/// Returns the gaps in `index` that contain the changes in the `response` of the server `node`.
+fn gaps_around(index: &ArchiveIndex, node: &str, response: &ArchiveSearchResponse) -> Vec<ListedGap> {
+    let mut gaps = Vec::new();
+    for change in response.changes.iter().rev() {
+        let Some(range) = index.missing_around(&change.timeline, change.revision, &response.windows) else { continue };
+        let gap = ListedGap {
+            timeline: change.timeline.clone(),
+            first_revision: *range.start(),
+            last_revision: *range.end(),
+            servers: vec![node.to_owned()],
+        };
+        if !gaps.contains(&gap) {
+            gaps.push(gap);
+        }
+    }
+
+    gaps
 }
 
 /// Warns if the current cluster may lack some of the listed changes, although they are not marked as discarded.
@@ -165,14 +199,16 @@ pub(super) async fn warn(
                 && index.segment_with(timeline, *revision).is_none()
         };
 
-        for (node, change) in other_archives::missing_changes(data, filter, is_missing).await {
+        let period = from_ms..*filter.times.end();
+        let ends = |window: &ArchiveWindow| gap_ends(&index, window, &history.head, &period);
+        for (node, response) in other_archives::missing_changes(data, filter, ends, is_missing).await {
+            let Some(change) = response.changes.first() else { continue };
             output::print_stderr(&format!(
                 "quorate: warning: {node} has matching changes that are missing here, such as revision {} at {}\n",
                 change.revision,
                 zoned_time(change.time_ms)
             ));
-            let ListedRevision { timeline, revision, .. } = change;
-            listed.push(ListedGap { timeline, first_revision: revision, last_revision: revision, servers: vec![node] });
+            listed.extend(gaps_around(&index, &node, &response));
         }
     }
 

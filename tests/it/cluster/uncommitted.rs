@@ -247,6 +247,14 @@ fn writes_from(listed: &Value, revision: &str) -> Vec<String> {
     writes
 }
 
+/// Checks whether the list refers to another server for `revision`.
+fn has_gap_at(listed: &Value, revision: i64) -> bool {
+    listed["gaps"].as_array().unwrap().iter().any(|gap| {
+        let range = gap["first_revision"].as_i64().unwrap()..=gap["last_revision"].as_i64().unwrap();
+        range.contains(&revision) && gap["servers"] != json!([])
+    })
+}
+
 fn remove_provisional_segment(node: &Node) {
     let mut files = segments(&archive_dir(node)).into_iter();
     std::fs::remove_file(files.find(|path| path.to_string_lossy().contains(".provisional.")).unwrap()).unwrap();
@@ -261,6 +269,9 @@ fn list_of_changes_tells_the_writes_that_a_reset_has_kept_from_those_of_the_prev
     let expected = ["+0 key kept", "+0 late discarded", "+1 late discarded"];
 
     assert_eq!(writes_from(&listed_changes(node, &[]), revision), expected, "during the conflict");
+    let backups = node.quorate(&["backups", "--verbose"]);
+    assert!(in_one_line(&backups).contains("discarded at least"), "{backups:#?}");
+
     node.quorate(&["backups", "abandon", timeline, "--yes"]).succeeds();
     let listed = listed_changes(node, &[]);
     assert_eq!(writes_from(&listed, revision), expected);
@@ -288,6 +299,10 @@ fn list_of_changes_tells_the_writes_that_a_reset_has_kept_from_those_of_the_prev
     assert_eq!(writes_from(&listed, revision), ["+0 late uncertain", "+1 late discarded"]);
     assert_eq!(listed["gaps"][0]["first_revision"].to_string(), revision, "{listed:#}");
     assert_pages_show(node, &["timeline".to_owned()], "possibly lost in a reset");
+
+    // A key that was lost is still not a prefix.
+    put(node, "lateral", "1");
+    node.quorate(&["revert", "late", "--dry-run"]).fails(ErrorCode::KeyNotFound, &["late"]);
     node.stop();
 }
 
@@ -373,6 +388,8 @@ fn rejoined_server_without_the_record_of_a_reset_does_not_select_its_own_discard
     reset(&cluster[0]);
     let moment = serve_uncommitted_write(&mut cluster);
     let (revision, _) = moment.trim_start_matches('@').split_once(':').unwrap();
+    let missed = [put(&cluster[0], "missed", "1"), put(&cluster[0], "missed", "2")];
+    wait_restorable(&cluster[0]);
     cluster[1].run_server_with(&["--rejoin", "--yes"]).succeeds();
     cluster[1].start();
     wait_for_voters(&cluster[0], 2);
@@ -382,6 +399,16 @@ fn rejoined_server_without_the_record_of_a_reset_does_not_select_its_own_discard
     assert_bare_revision_is_refused(&cluster[1], revision);
     assert_eq!(value_at(&cluster[1], &moment, "key"), "committed");
     assert_eq!(value_after_revert(&cluster[1], revision), "in-doubt");
+
+    // Another server only lists its newest 50 revisions at a time.
+    for value in 0..51 {
+        put(&cluster[0], "missed", &value.to_string());
+    }
+    wait_restorable(&cluster[1]);
+    let listed = listed_changes(&cluster[1], &["--prefix=missed", "--limit=100"]);
+    for revision in missed {
+        assert!(has_gap_at(&listed, revision), "{revision}: {listed:#}");
+    }
     cluster[1].stop();
     cluster[0].stop();
 }

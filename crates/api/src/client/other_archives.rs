@@ -1,6 +1,7 @@
 //! Finds the other servers whose archives have changes that this server's archive lacks. Each server records its own
 //! archive, so a crash or a new disk only leaves a gap in one of them. A server that does not respond is left out.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::archive_search::{ArchiveSearchRequest, ArchiveSearchResponse, ChangeQuery, ListedRevision};
@@ -11,6 +12,7 @@ use futures_util::future::join_all;
 use quorate_base::datadir::DataDir;
 use quorate_base::error::{Advice, AppError, ErrorCode, diagnostic};
 use quorate_base::text::escape_control;
+use quorate_plan::archive::index::ArchiveWindow;
 use quorate_plan::archive::moment::Moment;
 use quorate_plan::command::listed;
 use quorate_snapshot::archive::changes::ChangeFilter;
@@ -19,6 +21,8 @@ use quorate_snapshot::display::escape_key;
 
 /// How long each server may take to search its archive.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
+/// The number of gaps for which a search is repeated, starting with the newest gap.
+const MAX_SEARCHED_GAPS: usize = 4;
 
 async fn search(data: &DataDir, request: &ArchiveSearchRequest) -> Vec<(String, ArchiveSearchResponse)> {
     let local = &ControlTarget::Local(data.clone());
@@ -95,16 +99,36 @@ pub async fn servers_with(data: &DataDir, gap: &HistoryGap, filter: &ChangeFilte
     responses.into_iter().map(|(node, _)| node).collect()
 }
 
-/// Returns each server that lists a change which `filter` selects and `is_missing` accepts, with its newest such
-/// change.
+/// Returns the response of each server that lists changes which `filter` selects and `is_missing` accepts, with only
+/// those changes.
+///
+/// A server only lists its newest changes. If it has more, it is also asked for the changes up to the times that
+/// `gap_ends` returns for its windows.
 pub async fn missing_changes(
     data: &DataDir,
     filter: &ChangeFilter,
+    gap_ends: impl Fn(&ArchiveWindow) -> Vec<u64>,
     is_missing: impl Fn(&ListedRevision) -> bool,
-) -> Vec<(String, ListedRevision)> {
-    let request = ArchiveSearchRequest { last_deletion: None, moment: None, changes: Some(change_query(filter)) };
-    let responses = search(data, &request).await.into_iter();
-    responses.filter_map(|(node, response)| Some((node, response.changes.into_iter().find(&is_missing)?))).collect()
+) -> BTreeMap<String, ArchiveSearchResponse> {
+    let request_until = |to_ms| {
+        let query = ChangeQuery { to_ms: Some(to_ms), ..change_query(filter) };
+        ArchiveSearchRequest { last_deletion: None, moment: None, changes: Some(query) }
+    };
+    let mut found = BTreeMap::from_iter(search(data, &request_until(*filter.times.end())).await);
+
+    let truncated = found.values().filter(|response| response.has_more);
+    let ends: BTreeSet<u64> = truncated.flat_map(|response| &response.windows).flat_map(gap_ends).collect();
+    for to_ms in ends.into_iter().rev().take(MAX_SEARCHED_GAPS) {
+        for (node, older) in search(data, &request_until(to_ms)).await {
+            found.entry(node).or_default().changes.extend(older.changes);
+        }
+    }
+
+    for response in found.values_mut() {
+        response.changes.retain(&is_missing);
+    }
+    found.retain(|_, response| !response.changes.is_empty());
+    found
 }
 
 /// Fails if `moment` refers to `revision` of the cluster `cluster_id` here, but to a later revision on another server.

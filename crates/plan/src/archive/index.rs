@@ -205,6 +205,23 @@ impl ArchiveIndex {
         windows
     }
 
+    /// Returns the range around `revision` that no segment has, as far as the `windows` of another archive have its
+    /// changes. Returns `None` if a segment has `revision`.
+    #[must_use]
+    pub fn missing_around(
+        &self,
+        timeline: &Timeline,
+        revision: i64,
+        windows: &[ArchiveWindow],
+    ) -> Option<RangeInclusive<i64>> {
+        // A window begins with its base, so its first change has the next revision.
+        let window = windows.iter().find(|window| window.timeline == *timeline && window.contains(revision));
+        let first = window.map_or(revision, |window| revision.min(window.first_revision.saturating_add(1)));
+        let last = window.map_or(revision, |window| window.last_revision);
+
+        self.cover(timeline, first, last).missing.into_iter().find(|range| range.contains(&revision))
+    }
+
     /// Chooses few segments that cover the revisions from `first` to `last`, in ascending order, and prefers local
     /// copies.
     #[must_use]
@@ -278,6 +295,22 @@ mod tests {
             let windows = index(bases, segments).windows();
             let found: Vec<_> = windows.iter().map(|window| (window.first_revision, window.last_revision)).collect();
             assert_eq!(found, expected, "{bases:?} {segments:?}");
+        }
+    }
+
+    #[test]
+    fn missing_range_ends_at_a_segment_or_with_the_other_archive() {
+        let windows = index(&[5], &[(3, 40)]).windows();
+        for (segments, revision, expected) in [
+            (&[(22, 30)][..], 21, Some(6..=21)),
+            (&[(6, 9), (22, 30)], 15, Some(10..=21)),
+            (&[(22, 30)], 35, Some(31..=40)),
+            (&[], 20, Some(6..=40)),
+            (&[(22, 30)], 3, Some(3..=3)),
+            (&[(22, 30)], 22, None),
+        ] {
+            let found = index(&[], segments).missing_around(&timeline(), revision, &windows);
+            assert_eq!(found, expected, "{revision} in {segments:?}");
         }
     }
 
