@@ -147,6 +147,13 @@ pub(crate) async fn retire_for_others(
     if let Some(writes) = missing {
         report.notes.push(format!("this server's data has {} that the cluster does not have", lacking(writes)));
     }
+    if let Some(waiting) = targets.iter().find(|answer| !answer.has_quorum) {
+        report.notes.push(format!(
+            "{} is not serving, because it is waiting for your choice. Run `quorate status` there, and follow the \
+             steps that keep its data",
+            waiting.node
+        ));
+    }
 
     if !options.dry_run {
         let clusters: BTreeSet<&String> = targets.iter().map(|answer| &answer.cluster_id).collect();

@@ -98,6 +98,11 @@ fn restored_server_waits_for_a_choice_and_can_join_the_previous_cluster() {
     cluster[0].wait_blocked(&["node2", "node3"]);
     assert!(!cluster[0].has_event("data-resumed"));
 
+    // Rejoining the waiting server does not end its wait.
+    let rejoin = cluster[1].run_server_with(&["--rejoin", "--dry-run"]);
+    rejoin.succeeds();
+    assert!(in_one_line(&rejoin).contains("node1 is not serving"), "{rejoin:#?}");
+
     // The waiting server keeps nobody else from starting.
     cluster[1].start();
     cluster[2].start_ready();
