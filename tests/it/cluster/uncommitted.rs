@@ -302,7 +302,7 @@ fn list_of_changes_tells_the_writes_that_a_reset_has_kept_from_those_of_the_prev
 
     // A key that was lost is still not a prefix.
     put(node, "lateral", "1");
-    node.quorate(&["revert", "late", "--dry-run"]).fails(ErrorCode::KeyNotFound, &["late"]);
+    node.quorate(&["revert", "late", "--dry-run"]).fails(ErrorCode::KeyNotFound, &["the key late", "discarded"]);
     node.stop();
 }
 

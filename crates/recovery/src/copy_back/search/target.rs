@@ -204,7 +204,7 @@ enum TargetError {
     NoKeys { keys: String, revision: i64, advice: String },
     #[error("--except names {0}, which is not one of the selected keys; nothing was written")]
     UnknownException(String),
-    #[error("the archive has no change to a key {keys} without a lease; nothing was written")]
+    #[error("the archive has no change to {keys} that can be reverted; nothing was written")]
     NoChange { keys: String, advice: String },
     #[error(
         "the archive does not show that a user has changed the selected objects since {since}; nothing was written"
@@ -223,7 +223,10 @@ enum TargetError {
 diagnostic! { TargetError {
     Self::NoKeys { advice, .. } => KeyNotFound("{advice}"),
     Self::UnknownException(_) => KeyNotFound("pass each key in full. To list the keys, replace --except with --dry-run"),
-    Self::NoChange { advice, .. } => KeyNotFound("{advice}. To list the recent changes, run: quorate etcd-snapshot changes"),
+    Self::NoChange { advice, .. } => KeyNotFound(
+        "{advice}. Keys with a lease are left out, and so are changes that a restore or a reset has discarded. To list \
+         the recent changes, run: quorate etcd-snapshot changes"
+    ),
     Self::OnlyStatusUpdates { referral, .. } => KeyNotFound(
         "{}",
         referral.as_deref().unwrap_or(
@@ -287,9 +290,13 @@ async fn before_last_change(
         {
             return Err(ArchiveGapError { gap: Box::new(gap), advice }.into());
         }
-        return Err(
-            TargetError::NoChange { keys: request.scope.describe(), advice: request.spelling_advice("") }.into()
-        );
+
+        let keys = if is_exact {
+            format!("the key {}", shortened_key(&request.scope.prefix))
+        } else {
+            format!("a key {}", request.scope.describe())
+        };
+        return Err(TargetError::NoChange { keys, advice: request.spelling_advice("") }.into());
     };
 
     if is_undecided && found.named_key_revisions.contains(&last.revision) {
