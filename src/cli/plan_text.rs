@@ -125,18 +125,20 @@ impl PlannedLoss<'_> {
         let total = self.loss.revisions.map(|revisions| revisions.max(archived));
 
         let each: Vec<String> = prefixes.iter().map(|one| format!("{} under {}", one.changes, one.prefix)).collect();
+        let is_complete = self.discards.is_some_and(|discards| discards.complete);
         let examples = match prefixes {
             [] => String::new(),
-            [only] if total == Some(1) => format!(", under {}", only.prefix),
-            [only] if total == Some(only.changes) => format!(", all under {}", only.prefix),
+            [only] if is_complete && total == Some(1) => format!(", under {}", only.prefix),
+            [only] if is_complete && total == Some(only.changes) => format!(", all under {}", only.prefix),
             _ => format!(", including {}", sentence_list(&each)),
         };
 
+        let bound = if !is_complete && total == Some(archived) { "at least " } else { "" };
         Some(match (total, self.is_serving) {
             (Some(0), true) => "This discards all later changes, but there are none so far".to_owned(),
             (Some(0), false) => "No key has changed since then".to_owned(),
-            (Some(count), true) => format!("This discards {} so far{examples}", plural(count, "later change")),
-            (Some(count), false) => format!("This discards {}{examples}", plural(count, "later change")),
+            (Some(count), true) => format!("This discards {bound}{} so far{examples}", plural(count, "later change")),
+            (Some(count), false) => format!("This discards {bound}{}{examples}", plural(count, "later change")),
             (None, _) if !self.replaces_data => return None,
             (None, _) => format!("This discards any later changes{examples}"),
         })
@@ -202,6 +204,7 @@ mod tests {
         let prefix = |prefix: &str, changes| PrefixChanges { prefix: prefix.into(), changes };
         let archived = DiscardedChanges { prefixes: vec![prefix("/a/", 12), prefix("/b/", 7)], complete: true };
         let one_prefix = DiscardedChanges { prefixes: vec![prefix("/app/", 7)], complete: true };
+        let incomplete = DiscardedChanges { complete: false, ..one_prefix.clone() };
 
         for (revisions, discards, is_serving, expected) in [
             (Some(5), Some(&archived), false, "19 later changes, including 12 under /a/ and 7 under /b/"),
@@ -211,6 +214,7 @@ mod tests {
             (Some(5), None, false, "5 later changes"),
             (Some(5), None, true, "5 later changes so far"),
             (Some(7), Some(&one_prefix), false, "7 later changes, all under /app/"),
+            (Some(3), Some(&incomplete), false, "at least 7 later changes, including 7 under /app/"),
             (Some(8), Some(&one_prefix), false, "8 later changes, including 7 under /app/"),
             (Some(0), None, true, "all later changes, but there are none so far"),
             (None, None, false, "any later changes"),

@@ -142,15 +142,30 @@ pub fn check_choice(intent: RestoreIntent, provenance: &Provenance, name: &str) 
 }
 
 /// Returns the changes that a restore of `origin` discards. It never fails, because a plan is complete without them.
-pub async fn discarded_changes(mut locator: SnapshotLocator, origin: &BackupOrigin) -> Option<DiscardedChanges> {
+///
+/// The archive ends before the data if it is behind, or has been turned off. The changes are therefore only complete if
+/// `reaches_data` accepts the end of the archive.
+pub async fn discarded_changes(
+    mut locator: SnapshotLocator,
+    origin: &BackupOrigin,
+    reaches_data: impl FnOnce(&ArchivePoint) -> bool,
+) -> Option<DiscardedChanges> {
     let revision = origin.shared_revision.or(origin.revision)?;
     let cluster_id = origin.cluster_id.as_ref()?;
     locator.s3.is_on &= locator.s3.is_asked;
+
     let search = async {
         let mut reader = ArchiveReader::open(&locator).await.ok()?;
-        let past = &reader.catalog.choice.chosen()?.past;
-        let timeline = past.iter().find(|timeline| timeline.cluster_id == *cluster_id)?.clone();
-        Box::pin(reader.changes_after(&ArchivePoint { timeline, revision }, SEARCH_TIMEOUT)).await.ok()
+        let history = reader.catalog.choice.chosen()?;
+        let timeline = history.past.iter().find(|timeline| timeline.cluster_id == *cluster_id)?.clone();
+
+        let last_revision = reader.catalog.facts.index.last_revision(&history.head).unwrap_or(0);
+        let end = ArchivePoint { timeline: history.head.clone(), revision: last_revision };
+
+        let point = ArchivePoint { timeline, revision };
+        let mut found = Box::pin(reader.changes_after(&point, SEARCH_TIMEOUT)).await.ok()?;
+        found.complete &= reaches_data(&end);
+        Some(found)
     };
     tokio::time::timeout(2 * SEARCH_TIMEOUT, Box::pin(search)).await.ok()?.filter(|found| !found.prefixes.is_empty())
 }

@@ -3,9 +3,12 @@
 use quorate_base::datadir::DataDir;
 use quorate_base::durable::DirError;
 use quorate_base::error::AppError;
+use quorate_boltdb::database::BoltDatabase;
 use quorate_boltdb::edit::{BoltEditor, EditError};
 use quorate_boltdb::keyspace;
+use quorate_etcd::data_state::writes_after_index;
 use quorate_plan::restore::loss::RestoreLoss;
+use quorate_snapshot::inspect::meta_bucket::MetaBucket;
 use quorate_snapshot::provenance::BackupOrigin;
 use quorate_snapshot::verify::VerifyError;
 use quorate_sql::datastore;
@@ -29,6 +32,21 @@ pub fn revision_in_use(data: &DataDir) -> i64 {
 pub fn loss_by(data: &DataDir, origin: &BackupOrigin, keeps_leases: bool) -> RestoreLoss {
     let record = quorate_etcd::cluster::record_file::load(data).ok().flatten().unwrap_or_default();
     origin.loss(&record.cluster_id, database_revision(data), keeps_leases)
+}
+
+/// Checks whether the WAL may have client writes that the database file lacks. etcd commits that file in batches, so a
+/// crash can leave acknowledged writes in the WAL alone.
+pub(crate) fn has_writes_only_in_wal(data: &DataDir) -> bool {
+    if data.datastore().is_some_and(|found| !found.is_etcd()) {
+        return false;
+    }
+
+    let count = || {
+        let database = data.bolt().ok()??;
+        let meta = BoltDatabase::open_newest(&database).and_then(|database| MetaBucket::read(&database)).ok()?;
+        writes_after_index(&data.open_member().ok()??, meta.consistent_index).ok()?
+    };
+    count() != Some(0)
 }
 
 /// Returns the newest revision in the database file, or 0 if the file cannot be read.

@@ -4,6 +4,7 @@ use std::fs;
 
 use quorate_base::error::ErrorCode;
 
+use super::gaps::crash;
 use super::{cluster_record, json, restore, restored, three_servers, value};
 use crate::archive::{archiving, flush, put, start_archiving, wait_restorable};
 use crate::datastore::shared::start_two;
@@ -31,6 +32,37 @@ fn a_running_cluster_returns_to_a_moment_and_back() {
     assert_eq!(cluster.all(|node| value(node, "key")), ["bad"; 3]);
     restore(&cluster[0], &["--undo"]).fails(ErrorCode::Usage, &["an undo", "--yes"]);
     cluster.stop();
+}
+
+#[test]
+fn discarded_changes_are_incomplete_if_the_archive_ends_before_the_data() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    let good = put(&node, "key", "good").to_string();
+    put(&node, "key", "archived");
+
+    let assert_complete = |node: &Node, expected: bool| {
+        let plan = json(&restore(node, &["--to", &good, "--dry-run", "-ojson"]));
+        assert_eq!(plan["discards"]["prefixes"][0]["changes"], 1, "{plan:#}");
+        assert_eq!(plan["discards"]["complete"], expected, "{plan:#}");
+        plan
+    };
+    assert_complete(&node, true);
+    node.stop();
+    assert_complete(&node, true);
+
+    // With this interval, etcd leaves the write in its WAL until it stops.
+    node = node.arg("--etcd-archive=false").arg("--etcd-arg=backend-batch-interval=1h");
+    node.start_ready();
+    put(&node, "other", "not archived");
+    assert_complete(&node, false);
+
+    crash(&mut node);
+    assert!(assert_complete(&node, false)["lost_revisions"].is_null());
+
+    node.start_ready();
+    node.stop();
+    assert!(assert_complete(&node, false)["lost_revisions"].as_u64() >= Some(2));
 }
 
 #[test]

@@ -44,6 +44,13 @@ impl RestoreLoss {
         let known = self.after_revision.and_then(|then| revisions_between(then, revision));
         self.uncounted_if(known > self.revisions)
     }
+
+    /// Checks whether the lost revisions have been counted, and none of them is later than `revision`.
+    #[must_use]
+    pub fn ends_by(self, revision: i64) -> bool {
+        let reached = self.after_revision.and_then(|then| revisions_between(then, revision));
+        self.revisions.is_some() && self.revisions <= reached
+    }
 }
 
 impl fmt::Display for RestoreLoss {
@@ -83,6 +90,14 @@ mod tests {
     fn count_is_dropped_if_later_revisions_are_known() {
         let loss = RestoreLoss::new(Some(5), 8, true);
         assert_eq!([0, 8, 9].map(|known| loss.reaching(known).revisions), [Some(3), Some(3), None]);
+    }
+
+    #[test]
+    fn only_a_counted_loss_has_an_end() {
+        let loss = RestoreLoss::new(Some(5), 8, true);
+        assert_eq!([0, 7, 8, 9].map(|revision| loss.ends_by(revision)), [false, false, true, true]);
+        assert!(!loss.uncounted_if(true).ends_by(9));
+        assert!(!RestoreLoss::new(None, 8, true).ends_by(9));
     }
 
     #[test]

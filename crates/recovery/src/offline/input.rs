@@ -8,6 +8,7 @@ use quorate_base::job::JobControl;
 use quorate_config::Config;
 use quorate_config::s3::suspect_file;
 use quorate_etcd::cluster::record_file;
+use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::restore::intent::RestoreEntrance;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
@@ -111,7 +112,10 @@ impl RestoredBackup {
         let intent = operation.options.intent;
         if !intent.wants_newest() && intent.entrance != RestoreEntrance::Rehearsal {
             let locator = known_backups::locator(operation.config, operation.data);
-            report.discards = backup_plan::discarded_changes(locator, &input.origin).await;
+            let reaches_data = |end: &ArchivePoint| {
+                input.origin.cluster_id.as_ref() == Some(&end.timeline.cluster_id) && input.loss.ends_by(end.revision)
+            };
+            report.discards = backup_plan::discarded_changes(locator, &input.origin, reaches_data).await;
         }
 
         // The real run that follows a confirmation needs neither a second download nor a second verification.
@@ -186,7 +190,9 @@ impl RestoredBackup {
         let FetchedBackup { manifest, shown, summary, .. } = &fetched;
         let origin = BackupOrigin::new(exact_name, shown.clone(), summary.clone(), manifest.as_ref(), &self.provenance);
         let backed_up = self.provenance.history_end.as_ref().map_or(0, |end| end.revision);
-        let loss = revision::loss_by(data, &origin, operation.options.keep_leases).reaching(backed_up);
+        let loss = revision::loss_by(data, &origin, operation.options.keep_leases)
+            .reaching(backed_up)
+            .uncounted_if(revision::has_writes_only_in_wal(data));
 
         operation.input = input;
         operation.provenance = Provenance { manifest: manifest.clone().map(Box::new), ..self.provenance };

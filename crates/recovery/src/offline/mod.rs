@@ -293,6 +293,9 @@ async fn recover_this_server(
     // A shared database may have writes that the local copy lacks.
     let is_partial = !peers.silent.is_empty() || peers.fresher_node().is_some() || source_datastore.is_shared();
     report.loss = report.loss.map(|loss| loss.uncounted_if(is_partial));
+    if let Some(discards) = &mut report.discards {
+        discards.complete &= !is_partial;
+    }
 
     report.prepend_notes(first_notes);
     report.prepend_notes(disputed.map(|warning| NoteKind::DoubtfulBackup.note(warning)));

@@ -51,6 +51,7 @@ use quorate_recovery::isolated_etcd::IsolatedEtcdError;
 use quorate_recovery::late_writes::LateWriteCheck;
 use quorate_recovery::operation::RESERVED_FREE_BYTES;
 use quorate_recovery::{backup_plan, identity, review, revision};
+use quorate_snapshot::archive::reader::ArchiveFreshness;
 use quorate_snapshot::manifest::Manifest;
 use quorate_snapshot::verify::VerifyOptions;
 use source::RestoreSource;
@@ -303,10 +304,9 @@ async fn dry_run(
 
     if let Some(origin) = &plan.origin {
         // Without a quorum, the flush would only time out.
-        if !request.without_quorum {
-            Box::pin(moments::flush(&state.snapshots)).await;
-        }
-        plan.discards = backup_plan::discarded_changes(search::locator(state, request)?, origin).await;
+        let is_current =
+            !request.without_quorum && Box::pin(moments::flush(&state.snapshots)).await == ArchiveFreshness::Current;
+        plan.discards = backup_plan::discarded_changes(search::locator(state, request)?, origin, |_| is_current).await;
     }
 
     let bump = revision_bump(state, source.backup.manifest.as_ref()).await?;

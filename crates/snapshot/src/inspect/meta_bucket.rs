@@ -14,11 +14,11 @@ const MAX_VALUE_BYTES: usize = 1 << 20;
 /// The contents of etcd's `meta` bucket, which records how far the history has been compacted and which version of etcd
 /// wrote the database.
 #[derive(Debug, Default)]
-pub(crate) struct MetaBucket {
+pub struct MetaBucket {
     scheduled_compaction: Option<i64>,
     finished_compaction: Option<i64>,
     /// The index of the last Raft entry that was applied to the database.
-    pub(crate) consistent_index: u64,
+    pub consistent_index: u64,
     term: u64,
     /// The version of the storage format, which etcd records from 3.6 on.
     pub(crate) storage_version: Option<String>,
@@ -29,7 +29,7 @@ pub(crate) struct MetaBucket {
 
 impl MetaBucket {
     /// Reads and validates the `meta` bucket of `database`.
-    pub(crate) fn read<I: ReadAt + ?Sized>(database: &BoltDatabase<'_, I>) -> Result<Self, ReadError> {
+    pub fn read<I: ReadAt + ?Sized>(database: &BoltDatabase<'_, I>) -> Result<Self, ReadError> {
         let mut marks = Self::default();
         database.walk_bucket(b"meta", &mut marks)?;
         // etcd schedules a compaction before it finishes it (`server/storage/mvcc/kvstore_compaction.go`).

@@ -16,7 +16,7 @@
 
 pub mod digest;
 pub(super) mod key_tracking;
-pub(super) mod meta_bucket;
+pub mod meta_bucket;
 mod records;
 pub mod summary;
 
