@@ -192,11 +192,13 @@ pub(super) async fn warn(
             let is_selected =
                 filter.revisions.contains(revision) && filter.timeline.as_ref().is_none_or(|one| one == timeline);
             let is_searched = !history.contains(timeline) || list.has_searched(timeline, *revision, *revision);
-            is_selected
-                && is_searched
-                && !is_newer
-                && *time_ms >= from_ms
-                && index.segment_with(timeline, *revision).is_none()
+
+            // The writes that a reset has kept are listed on another timeline than their segment's.
+            let is_listed =
+                list.revisions.iter().any(|one| one.point.timeline == *timeline && one.point.revision == *revision);
+            let is_here = is_listed || index.segment_with(timeline, *revision).is_some();
+
+            is_selected && is_searched && !is_newer && *time_ms >= from_ms && !is_here
         };
 
         let period = from_ms..*filter.times.end();

@@ -120,7 +120,11 @@ pub async fn missing_changes(
     let ends: BTreeSet<u64> = truncated.flat_map(|response| &response.windows).flat_map(gap_ends).collect();
     for to_ms in ends.into_iter().rev().take(MAX_SEARCHED_GAPS) {
         for (node, older) in search(data, &request_until(to_ms)).await {
-            found.entry(node).or_default().changes.extend(older.changes);
+            if let Some(response) = found.get_mut(&node) {
+                response.changes.extend(older.changes);
+            } else {
+                found.insert(node, older);
+            }
         }
     }
 
