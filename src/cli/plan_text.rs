@@ -133,9 +133,10 @@ impl PlannedLoss<'_> {
             _ => format!(", including {}", sentence_list(&each)),
         };
 
-        let bound = if !is_complete && total == Some(archived) { "at least " } else { "" };
+        // A revision that the archive lacks may have changed many keys.
+        let bound = if is_complete { "" } else { "at least " };
         Some(match (total, self.is_serving) {
-            (Some(0), true) => "This discards all later changes, but there are none so far".to_owned(),
+            (Some(0), true) => "This discards all later changes, but no key has changed so far".to_owned(),
             (Some(0), false) => "No key has changed since then".to_owned(),
             (Some(count), true) => format!("This discards {bound}{} so far{examples}", plural(count, "later change")),
             (Some(count), false) => format!("This discards {bound}{}{examples}", plural(count, "later change")),
@@ -200,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loss_has_one_total_that_is_never_below_the_number_of_revisions() {
+    fn loss_has_one_total_that_is_only_exact_if_the_archive_is_complete() {
         let prefix = |prefix: &str, changes| PrefixChanges { prefix: prefix.into(), changes };
         let archived = DiscardedChanges { prefixes: vec![prefix("/a/", 12), prefix("/b/", 7)], complete: true };
         let one_prefix = DiscardedChanges { prefixes: vec![prefix("/app/", 7)], complete: true };
@@ -211,12 +212,12 @@ mod tests {
             (Some(4900), Some(&archived), false, "4900 later changes, including 12 under /a/ and 7 under /b/"),
             (Some(5), Some(&archived), true, "19 later changes so far, including 12 under /a/ and 7 under /b/"),
             (None, Some(&archived), false, "any later changes, including 12 under /a/ and 7 under /b/"),
-            (Some(5), None, false, "5 later changes"),
-            (Some(5), None, true, "5 later changes so far"),
+            (Some(5), None, false, "at least 5 later changes"),
+            (Some(5), None, true, "at least 5 later changes so far"),
             (Some(7), Some(&one_prefix), false, "7 later changes, all under /app/"),
             (Some(3), Some(&incomplete), false, "at least 7 later changes, including 7 under /app/"),
             (Some(8), Some(&one_prefix), false, "8 later changes, including 7 under /app/"),
-            (Some(0), None, true, "all later changes, but there are none so far"),
+            (Some(0), None, true, "all later changes, but no key has changed so far"),
             (None, None, false, "any later changes"),
         ] {
             let loss = RestoreLoss { revisions, ..RestoreLoss::default() };

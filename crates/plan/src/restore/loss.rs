@@ -57,8 +57,8 @@ impl fmt::Display for RestoreLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.revisions {
             Some(0) => f.write_str("no changes to keys"),
-            Some(1) => f.write_str("1 later change"),
-            Some(count) => write!(f, "{count} later changes"),
+            Some(1) => f.write_str("1 later revision"),
+            Some(count) => write!(f, "{count} later revisions"),
             None => f.write_str("any later writes"),
         }?;
         if self.drops_leases {
