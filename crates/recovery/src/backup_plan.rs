@@ -143,12 +143,12 @@ pub fn check_choice(intent: RestoreIntent, provenance: &Provenance, name: &str) 
 
 /// Returns the changes that a restore of `origin` discards. It never fails, because a plan is complete without them.
 ///
-/// The archive ends before the data if it is behind, or has been turned off. The changes are therefore only complete if
-/// `reaches_data` accepts the end of the archive.
+/// The archive lacks some of the data's changes if it is behind, or has been turned off. The changes are therefore only
+/// complete if the archive ends on this server's timeline, at a revision that `reaches_data` accepts.
 pub async fn discarded_changes(
     mut locator: SnapshotLocator,
     origin: &BackupOrigin,
-    reaches_data: impl FnOnce(&ArchivePoint) -> bool,
+    reaches_data: impl FnOnce(i64) -> bool,
 ) -> Option<DiscardedChanges> {
     let revision = origin.shared_revision.or(origin.revision)?;
     let cluster_id = origin.cluster_id.as_ref()?;
@@ -159,12 +159,12 @@ pub async fn discarded_changes(
         let history = reader.catalog.choice.chosen()?;
         let timeline = history.past.iter().find(|timeline| timeline.cluster_id == *cluster_id)?.clone();
 
+        let is_own_timeline = reader.catalog.viewer.timeline.as_ref() == Some(&history.head);
         let last_revision = reader.catalog.facts.index.last_revision(&history.head).unwrap_or(0);
-        let end = ArchivePoint { timeline: history.head.clone(), revision: last_revision };
 
         let point = ArchivePoint { timeline, revision };
         let mut found = Box::pin(reader.changes_after(&point, SEARCH_TIMEOUT)).await.ok()?;
-        found.complete &= reaches_data(&end);
+        found.complete &= is_own_timeline && reaches_data(last_revision);
         Some(found)
     };
     tokio::time::timeout(2 * SEARCH_TIMEOUT, Box::pin(search)).await.ok()?.filter(|found| !found.prefixes.is_empty())

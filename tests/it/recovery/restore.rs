@@ -10,7 +10,7 @@ use crate::archive::{archiving, flush, put, start_archiving, wait_restorable};
 use crate::datastore::shared::start_two;
 use crate::kit::database::{Database, Kind};
 use crate::kit::external::ExternalCluster;
-use crate::kit::{Etcd, Node, delete_dir, eventually};
+use crate::kit::{Etcd, Node, copy_dir, delete_dir, eventually};
 use crate::restore::coordinated::leave_undecided;
 use crate::restore::save;
 
@@ -63,6 +63,36 @@ fn discarded_changes_are_incomplete_if_the_archive_ends_before_the_data() {
     node.start_ready();
     node.stop();
     assert!(assert_complete(&node, false)["lost_revisions"].as_u64() >= Some(2));
+}
+
+/// The archive ends at the same revision as the data, but its last write is not the write that the data has.
+#[test]
+fn discarded_changes_are_incomplete_if_the_archive_has_another_timeline() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    let good = put(&node, "key", "good").to_string();
+    node.stop();
+
+    let images = tempfile::tempdir().unwrap();
+    let image = images.path().join("etcd");
+    copy_dir(&node.etcd_dir(), &image);
+
+    node.start_ready();
+    let archived = put(&node, "before", "archived");
+    flush(&node);
+    node.stop();
+
+    delete_dir(node.etcd_dir());
+    copy_dir(&image, &node.etcd_dir());
+    node = node.arg("--etcd-archive=false");
+    node.start_ready();
+    node.hint(ErrorCode::EtcdWentBack, "");
+    assert_eq!(put(&node, "after", "not archived"), archived);
+    node.stop();
+
+    let plan = json(&restore(&node, &["--to", &good, "--dry-run", "-ojson"]));
+    assert_eq!(plan["lost_revisions"], 1, "{plan:#}");
+    assert_eq!(plan["discards"]["complete"], false, "{plan:#}");
 }
 
 #[test]

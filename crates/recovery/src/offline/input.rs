@@ -8,7 +8,6 @@ use quorate_base::job::JobControl;
 use quorate_config::Config;
 use quorate_config::s3::suspect_file;
 use quorate_etcd::cluster::record_file;
-use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::restore::intent::RestoreEntrance;
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_snapshot::archive::reader::ArchiveFreshness;
@@ -112,9 +111,7 @@ impl RestoredBackup {
         let intent = operation.options.intent;
         if !intent.wants_newest() && intent.entrance != RestoreEntrance::Rehearsal {
             let locator = known_backups::locator(operation.config, operation.data);
-            let reaches_data = |end: &ArchivePoint| {
-                input.origin.cluster_id.as_ref() == Some(&end.timeline.cluster_id) && input.loss.ends_by(end.revision)
-            };
+            let reaches_data = |revision| input.loss.ends_by(revision);
             report.discards = backup_plan::discarded_changes(locator, &input.origin, reaches_data).await;
         }
 
