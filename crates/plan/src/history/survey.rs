@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::archive::index::StoredSegment;
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::history::choose::Viewer;
@@ -66,12 +67,13 @@ impl TimelineGraph {
         MissingRecords { changes, outliving: Some(record) }
     }
 
-    /// Returns the fork with which a server without an archive leaves its timeline, on which etcd is at `current`.
+    /// Returns the fork with which `node` leaves its timeline while its archive is off. etcd is at `current`.
     /// `copied_at` is where a copy of the server has started, and `start` is a start that has not been compared yet.
     #[must_use]
     pub fn fork_without_archive(
         &self,
         facts: &BackupFacts,
+        node: &str,
         current: &ArchivePoint,
         copied_at: Option<ArchivePoint>,
         start: Option<&UncheckedStart>,
@@ -84,7 +86,11 @@ impl TimelineGraph {
         let placed =
             |one: &SnapshotFacts| SnapshotFacts { timeline: Some(self.placement.timeline_of(one)), ..one.clone() };
         let outdated = start.filter(|start| {
-            start.point.timeline == current.timeline && facts.snapshots.iter().any(|one| start.lacks(&placed(one)))
+            let lacks_snapshot = facts.snapshots.iter().any(|one| start.lacks(&placed(one)));
+
+            // Another server may still be archiving, and its clock may be behind.
+            let is_lost = |StoredSegment { name, .. }: &StoredSegment| name.writer == node && start.lacks_segment(name);
+            start.point.timeline == current.timeline && (lacks_snapshot || facts.index.segments.iter().any(is_lost))
         });
 
         let is_behind = self.summary(&current.timeline).last_revision > current.revision;
@@ -173,9 +179,26 @@ mod tests {
             (20, None, start(7), Some((7, WentBack))),
             (20, Some(point("a", 9)), None, Some((9, Copied))),
         ] {
-            let fork =
-                folder.graph().fork_without_archive(&folder.facts, &point("a", revision), copied_at, start.as_ref());
+            let current = point("a", revision);
+            let fork = folder.graph().fork_without_archive(&folder.facts, "on-a", &current, copied_at, start.as_ref());
             assert_eq!(fork.map(|fork| (fork.shared.revision, fork.cause)), expected, "{revision} {start:?}");
+        }
+    }
+
+    #[test]
+    fn server_without_an_archive_forks_if_its_earlier_segment_has_lost_writes() {
+        let folder = Folder::default().snapshot("a", 5, 5).segment("a", 6, 10, 10);
+        let current = point("a", 20);
+
+        for (what, node, revision, time_ms, expected) in [
+            ("a start before the end of the segment", "on-a", 7, 60_000, Some(7)),
+            ("a start at the end of the segment", "on-a", 10, 60_000, None),
+            ("a segment from after the start", "on-a", 7, 8_000, None),
+            ("another server's segment", "on-b", 7, 60_000, None),
+        ] {
+            let start = UncheckedStart { point: point("a", revision), time_ms };
+            let fork = folder.graph().fork_without_archive(&folder.facts, node, &current, None, Some(&start));
+            assert_eq!(fork.map(|fork| fork.shared.revision), expected, "{what}");
         }
     }
 }

@@ -424,7 +424,7 @@ async fn note_served(service: &SnapshotService, timeline: &Timeline) -> Result<S
     Ok(blocking(move || served::update(&data, |served| served.serve(&timeline, time_ms))).await??)
 }
 
-/// Returns the timeline to continue on, if the archive is off, and a snapshot shows that etcd has gone back or a copy
+/// Returns the timeline to continue on, if the archive is off, and a backup shows that etcd has gone back or a copy
 /// has started at `copied_at`. Otherwise, the archive chooses the timeline.
 async fn timeline_without_archive(
     service: &SnapshotService,
@@ -446,7 +446,10 @@ async fn timeline_without_archive(
 
     let head = connect(service).await?.head().await?;
     let current = ArchivePoint { timeline: timeline.clone(), revision: head.revision };
-    let Some(fork) = graph.fork_without_archive(&catalog.facts, &current, copied_at, start) else { return Ok(None) };
+    let Some(fork) = graph.fork_without_archive(&catalog.facts, &catalog.viewer.node, &current, copied_at, start)
+    else {
+        return Ok(None);
+    };
     if head.cluster_id != timeline.cluster_id {
         return Ok(None);
     }
