@@ -9,6 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_base::clock;
 use quorate_base::text::string_enum::OpenEnum;
+use quorate_plan::archive::name::Timeline;
 use quorate_snapshot::list::ListedSnapshot;
 use quorate_snapshot::list_protection::{ListedProtection, appears_encrypted};
 use quorate_snapshot::manage::stores::FoundSnapshot;
@@ -238,12 +239,23 @@ impl InventoryEntry {
         self.copies.iter().filter(|copy| !self.is_damaged(copy))
     }
 
-    /// Returns the revision of the snapshot, if it was taken since the last restore. A restore raises the revision and
-    /// changes the cluster ID, so the difference from an earlier snapshot is not a number of writes.
+    /// Returns the revision of the snapshot, if it was taken on the server's timeline. A restore raises the revision,
+    /// and a rollback reuses revisions, so the difference from any other snapshot is not a number of writes.
     #[must_use]
     pub fn comparable_revision(&self, status: &ServerStatus) -> Option<i64> {
-        let is_same_cluster = self.manifest.as_ref()?.cluster_id == status.member.as_ref()?.cluster_id;
-        if is_same_cluster { self.revision } else { None }
+        let cluster_id = &status.member.as_ref()?.cluster_id;
+        let reported = status.snapshots.timeline.clone().or_else(|| status.archive.as_ref()?.timeline.clone());
+        let current = reported.filter(|timeline| timeline.cluster_id == *cluster_id);
+        self.revision_on(&current.unwrap_or_else(|| Timeline::first(cluster_id)))
+    }
+
+    fn revision_on(&self, timeline: &Timeline) -> Option<i64> {
+        let manifest = self.manifest.as_ref()?;
+        let taken_on = match &manifest.timeline {
+            Some(named) => named.parse().ok()?,
+            None => Timeline::first(&manifest.cluster_id),
+        };
+        if taken_on == *timeline { self.revision } else { None }
     }
 
     fn add(&mut self, copy: SnapshotCopy) {
@@ -324,6 +336,23 @@ mod tests {
         ] {
             let all = group([copy("file:///monday", ("aa", 1, "good")), copy("s3://backups/monday", in_bucket)]);
             assert_eq!(all.iter().map(|entry| entry.is_namesake).collect::<Vec<_>>(), namesakes, "{what}");
+        }
+    }
+
+    #[test]
+    fn revision_is_only_comparable_on_the_same_timeline() {
+        let name = |number: u32| format!("aa-{number}");
+
+        for (taken_on, current, expected) in [
+            (Some(name(2)), name(2), Some(7)),
+            (Some(name(1)), name(2), None),
+            (None, name(1), Some(7)),
+            (None, name(2), None),
+            (None, "bb-1".to_owned(), None),
+        ] {
+            let manifest = Manifest { cluster_id: "aa".into(), timeline: taken_on, ..Manifest::default() };
+            let entry = InventoryEntry { revision: Some(7), manifest: Some(manifest), ..InventoryEntry::default() };
+            assert_eq!(entry.revision_on(&current.parse().unwrap()), expected, "{:?} on {current}", entry.manifest);
         }
     }
 

@@ -141,17 +141,18 @@ pub fn check_choice(intent: RestoreIntent, provenance: &Provenance, name: &str) 
     Err(discarded.clone().with_next(next).into())
 }
 
-/// Returns the changes that a restore of `origin` discards. It never fails, because a plan is complete without them.
+/// Returns the changes that a restore of `backup` discards. It never fails, because a plan is complete without them.
 ///
 /// The archive lacks some of the data's changes if it is behind, or has been turned off. The changes are therefore only
 /// complete if the archive ends on this server's timeline, at a revision that `reaches_data` accepts.
 pub async fn discarded_changes(
     mut locator: SnapshotLocator,
-    origin: &BackupOrigin,
+    backup: &Provenance,
     reaches_data: impl FnOnce(i64) -> bool,
 ) -> Option<DiscardedChanges> {
-    let revision = origin.shared_revision.or(origin.revision)?;
-    let cluster_id = origin.cluster_id.as_ref()?;
+    let restored = backup.point.as_ref()?;
+    let revision = backup.shared_revision.unwrap_or(restored.revision);
+    let cluster_id = &restored.timeline.cluster_id;
     locator.s3.is_on &= locator.s3.is_asked;
 
     let search = async {
@@ -159,12 +160,17 @@ pub async fn discarded_changes(
         let history = reader.catalog.choice.chosen()?;
         let timeline = history.past.iter().find(|timeline| timeline.cluster_id == *cluster_id)?.clone();
 
+        // Clients can write before a fork is noticed, so two timelines may differ before their recorded fork.
+        let mut steps = history.past.array_windows().take_while(|[later, _]| *later != timeline);
+        let has_later_fork = steps.any(|[later, earlier]| later.cluster_id == earlier.cluster_id);
+        let is_across_fork = timeline != restored.timeline || has_later_fork;
+
         let is_own_timeline = reader.catalog.viewer.timeline.as_ref() == Some(&history.head);
         let last_revision = reader.catalog.facts.index.last_revision(&history.head).unwrap_or(0);
 
         let point = ArchivePoint { timeline, revision };
         let mut found = Box::pin(reader.changes_after(&point, SEARCH_TIMEOUT)).await.ok()?;
-        found.complete &= is_own_timeline && reaches_data(last_revision);
+        found.complete &= !is_across_fork && is_own_timeline && reaches_data(last_revision);
         Some(found)
     };
     tokio::time::timeout(2 * SEARCH_TIMEOUT, Box::pin(search)).await.ok()?.filter(|found| !found.prefixes.is_empty())

@@ -81,7 +81,7 @@ pub struct BackupOrigin {
     /// For a moment, its time and its revision.
     pub moment: Option<String>,
     pub revision: Option<i64>,
-    /// Set if this server's writes differ from the data's after this revision.
+    /// Set if this server's writes differ from the data's after this revision, and possibly before it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shared_revision: Option<i64>,
     /// When the snapshot was taken, or when the moment's revision was written, in RFC 3339 format.
@@ -136,8 +136,8 @@ impl BackupOrigin {
     /// Returns what is lost if this backup replaces the data of the cluster `cluster_id`, which is at `revision`.
     #[must_use]
     pub fn loss(&self, cluster_id: &str, revision: i64, keeps_leases: bool) -> RestoreLoss {
-        let is_same_cluster = self.cluster_id.as_deref() == Some(cluster_id);
-        let own = if is_same_cluster { self.shared_revision.or(self.revision) } else { None };
+        let is_same_timeline = self.cluster_id.as_deref() == Some(cluster_id) && self.shared_revision.is_none();
+        let own = if is_same_timeline { self.revision } else { None };
         RestoreLoss::new(own, revision, !keeps_leases)
     }
 

@@ -175,6 +175,7 @@ fn image_is_reported_until_its_lost_writes_are_recovered() {
     let lost = format!("@latest:{}", timeline(&node).replace("-2", "-1"));
     let plan = crate::recovery::json(&node.quorate(&["restore", &lost, "--dry-run", "-ojson"]));
     assert_eq!(plan["discards"]["prefixes"][0]["changes"], 20, "{plan}");
+    assert!(plan["discards"]["complete"] == false && plan["lost_revisions"].is_null(), "{plan}");
     recover_lost_writes(&mut node);
     restore_from(&store, &bare_machine(), TOKEN, &["--dry-run"]).succeeds();
 }

@@ -91,7 +91,7 @@ fn discarded_changes_are_incomplete_if_the_archive_has_another_timeline() {
     node.stop();
 
     let plan = json(&restore(&node, &["--to", &good, "--dry-run", "-ojson"]));
-    assert_eq!(plan["lost_revisions"], 1, "{plan:#}");
+    assert!(plan["lost_revisions"].is_null(), "{plan:#}");
     assert_eq!(plan["discards"]["complete"], false, "{plan:#}");
 }
 

@@ -112,7 +112,7 @@ impl RestoredBackup {
         if !intent.wants_newest() && intent.entrance != RestoreEntrance::Rehearsal {
             let locator = known_backups::locator(operation.config, operation.data);
             let reaches_data = |revision| input.loss.ends_by(revision);
-            report.discards = backup_plan::discarded_changes(locator, &input.origin, reaches_data).await;
+            report.discards = backup_plan::discarded_changes(locator, &operation.provenance, reaches_data).await;
         }
 
         // The real run that follows a confirmation needs neither a second download nor a second verification.

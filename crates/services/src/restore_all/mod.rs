@@ -302,11 +302,12 @@ async fn dry_run(
         drill.run(&source.backup.path, source.backup.manifest.as_ref(), job, trying).await?;
     }
 
-    if let Some(origin) = &plan.origin {
+    if plan.origin.is_some() {
         // Without a quorum, the flush would only time out.
         let is_current =
             !request.without_quorum && Box::pin(moments::flush(&state.snapshots)).await == ArchiveFreshness::Current;
-        plan.discards = backup_plan::discarded_changes(search::locator(state, request)?, origin, |_| is_current).await;
+        let locator = search::locator(state, request)?;
+        plan.discards = backup_plan::discarded_changes(locator, &source.provenance, |_| is_current).await;
     }
 
     let bump = revision_bump(state, source.backup.manifest.as_ref()).await?;
