@@ -19,6 +19,7 @@ use quorate_plan::condition::{HealthCondition, HealthProblem};
 use quorate_plan::data_split::DataSplit;
 use quorate_plan::doubt::{AgreedPoint, CompactionHash, DoubtMark};
 use quorate_plan::etcd_advisories::SecurityWarning;
+use quorate_plan::history::stored::StoredData;
 use quorate_plan::incident::{Incident, ServerEvidence};
 use quorate_plan::member_faults::MemberFaults;
 use quorate_plan::server_setup::ServerSetup;
@@ -407,6 +408,9 @@ pub struct SnapshotsStatus {
     /// When the server first served on its present machine, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_start_ms: Option<u64>,
+    /// The data that the member had on disk when the server started, if the archive was off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_at_start: Option<StoredData>,
     /// What the server knows about the agreement of the members, on which it depends whether their backups are right.
     #[serde(default, skip_serializing_if = "AgreementStatus::is_empty")]
     pub agreement: AgreementStatus,

@@ -117,6 +117,12 @@ impl<'a> ClientWriteCounter<'a> {
         self.found.iter().filter(|(at, is_write)| **at > index && **is_write).count() as u64
     }
 
+    /// Returns the number of entries of any kind that were read, and whose index is above `index`.
+    #[must_use]
+    pub fn entries_after(&self, index: u64) -> u64 {
+        self.found.keys().filter(|at| **at > index).count() as u64
+    }
+
     /// Checks whether a request is a client write: a put, a deletion, a transaction, an auth request, or an unwrapped
     /// v2 request for a client's key. A request that cannot be parsed also counts.
     ///

@@ -160,12 +160,17 @@ pub async fn discarded_changes(
         let history = reader.catalog.choice.chosen()?;
         let timeline = history.past.iter().find(|timeline| timeline.cluster_id == *cluster_id)?.clone();
 
+        // If the server's own side of a fork has no backups, the chosen history has the other side's changes.
+        let is_own_timeline = reader.catalog.viewer.timeline.as_ref() == Some(&history.head);
+        if backup.shared_revision.is_some() && !is_own_timeline {
+            return None;
+        }
+
         // Clients can write before a fork is noticed, so two timelines may differ before their recorded fork.
         let mut steps = history.past.array_windows().take_while(|[later, _]| *later != timeline);
         let has_later_fork = steps.any(|[later, earlier]| later.cluster_id == earlier.cluster_id);
         let is_across_fork = timeline != restored.timeline || has_later_fork;
 
-        let is_own_timeline = reader.catalog.viewer.timeline.as_ref() == Some(&history.head);
         let last_revision = reader.catalog.facts.index.last_revision(&history.head).unwrap_or(0);
 
         let point = ArchivePoint { timeline, revision };

@@ -6,7 +6,7 @@ use quorate_base::error::AppError;
 use quorate_boltdb::database::BoltDatabase;
 use quorate_boltdb::edit::{BoltEditor, EditError};
 use quorate_boltdb::keyspace;
-use quorate_etcd::data_state::writes_after_index;
+use quorate_etcd::data_state::{entries_after_index, writes_after_index};
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_snapshot::inspect::meta_bucket::MetaBucket;
 use quorate_snapshot::provenance::BackupOrigin;
@@ -47,6 +47,24 @@ pub(crate) fn has_writes_only_in_wal(data: &DataDir) -> bool {
         writes_after_index(&data.open_member().ok()??, meta.consistent_index).ok()?
     };
     count() != Some(0)
+}
+
+/// Returns the highest revision that the data of a stopped server can have once its WAL has been applied, or `None` if
+/// the data cannot be read. This blocks.
+#[must_use]
+pub fn max_stored_revision(data: &DataDir) -> Option<i64> {
+    let member = data.open_member().ok()??;
+    if data.datastore().is_some_and(|found| !found.is_etcd()) {
+        return datastore::sqlite_start_revision(&member);
+    }
+
+    // A compaction can remove the newest record, and etcd then continues from the revision of that compaction.
+    let database = data.bolt().ok()??;
+    let meta = BoltDatabase::open_newest(&database).and_then(|database| MetaBucket::read(&database)).ok()?;
+    let applied = build::last_revision(&database).ok()?.max(meta.compact_revision().unwrap_or(0));
+
+    // Each entry adds at most one revision.
+    applied.checked_add_unsigned(entries_after_index(&member, meta.consistent_index).ok()??)
 }
 
 /// Returns the newest revision in the database file, or 0 if the file cannot be read.

@@ -17,6 +17,7 @@ use quorate_etcd::cluster::record_file::RecordInput;
 use quorate_etcd::settings::ListenAddresses;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_pki::token_holder::TokenHolder;
+use quorate_plan::history::stored::StoredData;
 use quorate_plan::member_faults::MemberFaults;
 use quorate_plan::membership::{ListedMember, node_name};
 use tokio::sync::{mpsc, watch};
@@ -58,6 +59,8 @@ pub struct ServerContext {
     pub external: Option<Arc<ExternalService>>,
     /// The p99 fsync latency of the data disk, measured before etcd was started.
     pub fsync_p99: Duration,
+    /// The data that the member had on disk before etcd was started. It is only read if the archive is off.
+    pub stored_at_start: Option<StoredData>,
     /// The state of the etcd process, from the supervisor.
     pub child: watch::Receiver<ChildStatus>,
     /// The result of the latest health check.

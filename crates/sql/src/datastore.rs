@@ -195,6 +195,17 @@ pub fn sqlite_revision(member: &DirHandle) -> Option<i64> {
     in_file.max(with_log)
 }
 
+/// Returns the revision with which the stopped datastore in `member` would start, or `None` if any of its files cannot
+/// be read.
+#[must_use]
+pub fn sqlite_start_revision(member: &DirHandle) -> Option<i64> {
+    let file = member.file(SQLITE_FILE).ok()??;
+    let has_log = member.stat(SQLITE_WAL_FILE).ok()?.is_some_and(|log| log.len() > 0);
+    let connection = if has_log { open_with_log(&file) } else { open_immutable(&file) }.ok()?;
+
+    Some(store::newest_revision(&connection).ok()?.max(store::compact_revision(&connection).ok()?))
+}
+
 /// Returns the ID of the cluster whose data is in the SQLite file in `member`, or `None` if it cannot be read.
 #[must_use]
 pub fn sqlite_cluster_id(member: &DirHandle) -> Option<u64> {

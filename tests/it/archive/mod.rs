@@ -13,6 +13,7 @@ mod limits;
 mod long_running;
 pub mod moves;
 mod old_and_busy;
+mod overtaken;
 mod recording;
 mod restore;
 mod rotation;

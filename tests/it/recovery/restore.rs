@@ -67,7 +67,7 @@ fn discarded_changes_are_incomplete_if_the_archive_ends_before_the_data() {
 
 /// The archive ends at the same revision as the data, but its last write is not the write that the data has.
 #[test]
-fn discarded_changes_are_incomplete_if_the_archive_has_another_timeline() {
+fn discarded_changes_are_not_taken_from_the_timeline_that_a_rollback_has_lost() {
     let mut node = archiving(Node::new(&Etcd::usual()));
     start_archiving(&mut node);
     let good = put(&node, "key", "good").to_string();
@@ -91,8 +91,7 @@ fn discarded_changes_are_incomplete_if_the_archive_has_another_timeline() {
     node.stop();
 
     let plan = json(&restore(&node, &["--to", &good, "--dry-run", "-ojson"]));
-    assert!(plan["lost_revisions"].is_null(), "{plan:#}");
-    assert_eq!(plan["discards"]["complete"], false, "{plan:#}");
+    assert!(plan["lost_revisions"].is_null() && plan["discards"].is_null(), "{plan:#}");
 }
 
 #[test]

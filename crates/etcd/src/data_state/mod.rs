@@ -29,8 +29,8 @@ use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::command::CliInvocation;
 use quorate_plan::start::DataState;
 pub use raft_log::{
-    LogEnd, has_v2_data, log_end, log_end_of, log_identity, log_identity_of, was_never_written, writes_after,
-    writes_after_index,
+    LogEnd, entries_after_index, has_v2_data, log_end, log_end_of, log_identity, log_identity_of, was_never_written,
+    writes_after, writes_after_index,
 };
 pub use version::{data_version, database_version};
 

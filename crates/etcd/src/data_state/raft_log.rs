@@ -99,6 +99,14 @@ pub fn writes_after_index(member: &DirHandle, index: u64) -> Result<Option<u64>,
     Ok(read_writes(member, LogPosition { term: 0, index })?.map(|writes| writes.count_after(index)))
 }
 
+/// Counts the entries of any kind after the entry with this `index`. Returns `None` if there is no WAL.
+///
+/// # Errors
+/// Fails if the WAL cannot be read, or is damaged.
+pub fn entries_after_index(member: &DirHandle, index: u64) -> Result<Option<u64>, DirError> {
+    Ok(read_writes(member, LogPosition { term: 0, index })?.map(|writes| writes.entries_after(index)))
+}
+
 /// Checks whether the WAL proves that no client has ever written a key, a lease or a user.
 ///
 /// # Errors

@@ -14,6 +14,8 @@ use crate::history::record::{DivergenceCause, RecordReason};
 pub struct HistoryConflict {
     pub cause: DivergenceCause,
     pub other: History,
+    /// True if a server has found the lost writes in its own archive, so that they cannot be a clone's.
+    pub is_local: bool,
 }
 
 impl TimelineGraph {
@@ -36,7 +38,11 @@ impl TimelineGraph {
                 (other.head.cluster_id == own.head.cluster_id && !other.contains(&own.head))
                     .then_some(DivergenceCause::Copied)
             };
-            cause.map(|cause| HistoryConflict { cause, other })
+
+            let mut local_losses =
+                unchosen().flat_map(|one| &self.summary(one).divergences).filter(|one| one.is_local_loss);
+            let is_local = local_losses.any(|one| one.parent.as_ref().is_some_and(|left| left.timeline == other.head));
+            cause.map(|cause| HistoryConflict { cause, other, is_local })
         };
         self.rivals(own).into_iter().filter_map(conflict).collect()
     }

@@ -55,6 +55,17 @@ pub struct TimelineChoice {
 pub struct TimelineFork {
     pub shared: ArchivePoint,
     pub cause: DivergenceCause,
+    /// When etcd went back, in Unix milliseconds, if that was before it was noticed.
+    pub since_ms: Option<u64>,
+    /// True if the server's own archive has shown the loss.
+    pub is_local: bool,
+}
+
+impl TimelineFork {
+    #[must_use]
+    pub const fn new(shared: ArchivePoint, cause: DivergenceCause) -> Self {
+        Self { shared, cause, since_ms: None, is_local: false }
+    }
 }
 
 /// What a server does before it records.
@@ -214,7 +225,7 @@ impl RecorderFacts<'_> {
         let has_gone_back = self.position.is_some_and(|position| position.revision > self.revision);
         if let Some(agreed) = self.agreed.filter(|agreed| agreed.timeline == left && !has_gone_back) {
             let shared = ArchivePoint { timeline: left, revision: agreed.revision.max(self.start_revision) };
-            return TimelineFork { shared, cause: DivergenceCause::Copied };
+            return TimelineFork::new(shared, DivergenceCause::Copied);
         }
 
         // The local archive may have more of the lost writes, unless it has been continued since.
@@ -222,7 +233,7 @@ impl RecorderFacts<'_> {
         let started = unchecked.map_or(self.start_revision, |start| start.point.revision);
 
         let shared = ArchivePoint { timeline: left, revision: archived.unwrap_or(started) };
-        TimelineFork { shared, cause: DivergenceCause::WentBack }
+        TimelineFork::new(shared, DivergenceCause::WentBack)
     }
 }
 
@@ -374,7 +385,7 @@ mod tests {
             ("etcd went back while it was being recorded", running, 10, WentBack),
         ] {
             let decision = decide(&facts, &bucket, &[Different]);
-            assert_eq!(decision.fork, Some(TimelineFork { shared: point("a", revision), cause }), "{what}");
+            assert_eq!(decision.fork, Some(TimelineFork::new(point("a", revision), cause)), "{what}");
             assert_eq!(decision.unchecked_start, None, "{what}");
         }
     }

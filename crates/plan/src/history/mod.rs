@@ -18,6 +18,7 @@
 //! | Which timeline was being written at some time? | [`time`] |
 //! | Which timelines may be pruned? | [`prune`] |
 //! | On which timeline does a server continue? | [`continuation`] |
+//! | With which revision did a cluster start? | [`stored`] |
 //! | Which record does a server have to write? | [`served`], [`survey`] |
 
 pub mod choose;
@@ -35,5 +36,6 @@ pub mod prune;
 pub mod record;
 pub mod served;
 pub mod shortfall;
+pub mod stored;
 pub mod survey;
 pub mod time;

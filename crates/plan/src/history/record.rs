@@ -82,6 +82,9 @@ pub struct TimelineRecord {
     /// Set if the parent's timeline, or the timeline of an outlived claim, has writes that nobody chose to discard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub divergence: Option<DivergenceCause>,
+    /// True if the server's own archive has writes of the parent's timeline that this timeline lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_local_loss: bool,
     /// Accompanies the settings since version 0.6.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<MachineStart>,
@@ -142,6 +145,7 @@ impl TimelineRecord {
             outlived,
             settings: None,
             divergence: None,
+            is_local_loss: false,
             machine: None,
             confirms: Vec::new(),
             doubtful: None,

@@ -68,7 +68,7 @@ impl TimelineGraph {
     }
 
     /// Returns the fork with which `node` leaves its timeline while its archive is off. etcd is at `current`.
-    /// `copied_at` is where a copy of the server has started, and `start` is a start that has not been compared yet.
+    /// `copied_at` is where a copy of the server has started, and `starts` have not been compared with the backups yet.
     #[must_use]
     pub fn fork_without_archive(
         &self,
@@ -76,16 +76,16 @@ impl TimelineGraph {
         node: &str,
         current: &ArchivePoint,
         copied_at: Option<ArchivePoint>,
-        start: Option<&UncheckedStart>,
+        starts: &[UncheckedStart],
     ) -> Option<TimelineFork> {
         if let Some(shared) = copied_at {
-            return Some(TimelineFork { shared, cause: DivergenceCause::Copied });
+            return Some(TimelineFork::new(shared, DivergenceCause::Copied));
         }
 
         // Clients may have written past the lost revisions before the bucket could be listed.
         let placed =
             |one: &SnapshotFacts| SnapshotFacts { timeline: Some(self.placement.timeline_of(one)), ..one.clone() };
-        let outdated = start.filter(|start| {
+        let outdated = starts.iter().filter(|start| {
             let lacks_snapshot = facts.snapshots.iter().any(|one| start.lacks(&placed(one)));
 
             // Another server may still be archiving, and its clock may be behind.
@@ -93,9 +93,13 @@ impl TimelineGraph {
             start.point.timeline == current.timeline && (lacks_snapshot || facts.index.segments.iter().any(is_lost))
         });
 
+        // The snapshots since then do not name a timeline, and would otherwise be taken for the lost writes.
+        let since_ms = outdated.clone().map(|start| start.time_ms).min();
+
         let is_behind = self.summary(&current.timeline).last_revision > current.revision;
-        let shared = outdated.map(|start| &start.point).or(is_behind.then_some(current))?;
-        Some(TimelineFork { shared: shared.clone(), cause: DivergenceCause::WentBack })
+        let points = outdated.map(|start| &start.point).chain(is_behind.then_some(current));
+        let shared = points.min_by_key(|point| point.revision)?;
+        Some(TimelineFork { since_ms, ..TimelineFork::new(shared.clone(), DivergenceCause::WentBack) })
     }
 
     /// Returns false if the conclusions for the cluster of `own` will change once some timeline has its first snapshot.
@@ -180,7 +184,8 @@ mod tests {
             (20, Some(point("a", 9)), None, Some((9, Copied))),
         ] {
             let current = point("a", revision);
-            let fork = folder.graph().fork_without_archive(&folder.facts, "on-a", &current, copied_at, start.as_ref());
+            let fork =
+                folder.graph().fork_without_archive(&folder.facts, "on-a", &current, copied_at, start.as_slice());
             assert_eq!(fork.map(|fork| (fork.shared.revision, fork.cause)), expected, "{revision} {start:?}");
         }
     }
@@ -197,7 +202,7 @@ mod tests {
             ("another server's segment", "on-b", 7, 60_000, None),
         ] {
             let start = UncheckedStart { point: point("a", revision), time_ms };
-            let fork = folder.graph().fork_without_archive(&folder.facts, node, &current, None, Some(&start));
+            let fork = folder.graph().fork_without_archive(&folder.facts, node, &current, None, &[start]);
             assert_eq!(fork.map(|fork| fork.shared.revision), expected, "{what}");
         }
     }

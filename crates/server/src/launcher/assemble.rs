@@ -20,6 +20,8 @@ use quorate_pki::CertificateExpiry;
 use quorate_pki::seal::SealedCaBundle;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::health::{RescueSnapshot, StorageFacts};
+use quorate_plan::history::stored::StoredData;
+use quorate_recovery::revision;
 use quorate_services::agreement;
 use quorate_services::agreement::monitor::MonitorInputs;
 use quorate_services::agreement::state::AgreementService;
@@ -141,6 +143,7 @@ pub(super) fn assemble(
         seal: seal_seen,
         uploads_by_default: watch::Sender::new(None),
         fsync_p99: prepared.fsync_p99,
+        stored_at_start: remembered.and_then(|record| stored_data(&config, &data, binary.datastore, record)),
         child: handle.watch(),
         health: health.clone(),
         stopping: stopping_seen,
@@ -235,6 +238,21 @@ fn first_settings(config: &Config, data: &DataDir, remembered: Option<&ClusterRe
 
     // A server that has just joined has only now learned of a suspect folder.
     SnapshotConfig { s3: settings.s3.avoiding(suspect_file::load(data).as_ref()), ..settings }
+}
+
+/// Describes the member's data on disk, unless a rollback would show without that. The archive compares the changes
+/// themselves, and a shared database has its own check.
+fn stored_data(config: &Config, data: &DataDir, datastore: Datastore, record: &ClusterRecord) -> Option<StoredData> {
+    if config.snapshot.archive.is_on || datastore.is_shared() {
+        return None;
+    }
+
+    Some(StoredData {
+        timeline: served::load(data).current.filter(|timeline| timeline.cluster_id == record.cluster_id)?,
+        max_revision: revision::max_stored_revision(data)?,
+        members: record.member_count(),
+        time_ms: clock::unix_millis(clock::now()),
+    })
 }
 
 /// Spawns the tasks that rescue this member's data and keep its settings in line with the cluster.

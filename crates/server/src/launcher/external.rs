@@ -156,6 +156,7 @@ fn assemble(
         binary: InstalledEtcd::unused()?,
         external: Some(service.clone()),
         fsync_p99: std::time::Duration::ZERO,
+        stored_at_start: None,
         child: handle.watch(),
         health: health_seen,
         defragmentation: Arc::default(),

@@ -16,13 +16,16 @@ use quorate_base::{clock, faults, log_failure};
 use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::cluster_record::MemberIdentity;
+use quorate_plan::history::continuation::TimelineFork;
 use quorate_plan::history::moved::MAX_START_SPREAD_MS;
 use quorate_plan::history::prune::{PrunedFiles, PruningPause};
 use quorate_plan::history::record::{
     DivergenceCause, KnownRecord, MachineStart, RecordReason, SavedSettings, TimelineRecord,
 };
 use quorate_plan::history::served::{ServedTimelines, UncheckedStart};
+use quorate_plan::history::stored;
 use quorate_plan::history::survey::{MissingRecords, SurveyFacts, settings_record_time};
+use quorate_plan::membership::ListedMember;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_snapshot::catalog::records::{self, RecordFile};
 use quorate_snapshot::catalog::{Catalog, served};
@@ -89,6 +92,20 @@ pub(super) fn timeline_of_members(view: &ViewService, cluster_id: &str) -> Optio
         .max()
 }
 
+/// Returns the revision with which the cluster started, if every member has reported the data on its disk.
+fn cluster_start(service: &SnapshotService, view: &ViewService) -> Option<UncheckedStart> {
+    let facts = service.context.facts().ok()?;
+    let view = view.latest();
+
+    let stored_by = |member: &ListedMember| {
+        if member.id == facts.member_id {
+            return service.context.stored_at_start.clone();
+        }
+        view.as_ref()?.statuses.get(&member.id)?.snapshots.stored_at_start.clone()
+    };
+    stored::cluster_start(&facts.member_list.iter().map(stored_by).collect::<Vec<_>>())
+}
+
 /// Checks whether the operator has to decide between two histories. Until then, nothing is pruned in the bucket,
 /// because the other history may need the backups from before they diverged.
 pub(super) fn has_conflict(service: &SnapshotService) -> bool {
@@ -121,6 +138,10 @@ struct TimelineKeeper {
     has_caught_up: bool,
     /// The revision with which this process started, until it has been compared with all backups.
     unchecked_start: Option<UncheckedStart>,
+    /// The revision with which the cluster started according to its members' disks, once all of them have reported.
+    cluster_start: Option<UncheckedStart>,
+    /// True once `cluster_start` has been compared with all backups.
+    is_cluster_start_checked: bool,
     bucket: Option<S3Store>,
     logged: ReportDeduplicator,
 }
@@ -152,6 +173,7 @@ fn polls(service: &SnapshotService, view: &ViewService) -> bool {
 /// restore on trial.
 pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided: impl Future<Output = ()>) {
     decided.await;
+    sleep(faults::tunable("QUORATE_TEST_SURVEY_DELAY_MS", Duration::ZERO)).await;
 
     let mut keeper = TimelineKeeper::default();
     let mut schedule = SurveySchedule::new(poll_interval());
@@ -195,22 +217,23 @@ async fn write_record(service: &SnapshotService, record: TimelineRecord) -> Resu
     Ok(())
 }
 
-/// Records that `timeline` lacks the writes after `shared`, if a quorum shares this member's revision. This must
+/// Records that `timeline` lacks the writes after `fork`, if a quorum shares this member's revision. This must
 /// precede its first file, which would otherwise seem to replace those writes.
 pub(crate) async fn record_fork(
     service: &SnapshotService,
     timeline: &Timeline,
-    shared: ArchivePoint,
-    cause: DivergenceCause,
+    fork: TimelineFork,
 ) -> Result<(), AppError> {
     guard::require_confirmed(&service.context).await?;
+    let TimelineFork { shared, cause, since_ms, is_local } = fork;
 
     // Several servers may back up an external etcd, so other writes never mean that there is a copy.
     let cause = if service.context.external.is_some() { DivergenceCause::WentBack } else { cause };
     let node = &service.context.config.node_name;
     let revision = shared.revision;
-    let record = TimelineRecord::new(timeline.clone(), RecordReason::Continued, node, clock::unix_millis(clock::now()));
-    write_record(service, record.diverging(shared, cause)).await?;
+    let time_ms = since_ms.unwrap_or_else(|| clock::unix_millis(clock::now()));
+    let record = TimelineRecord::new(timeline.clone(), RecordReason::Continued, node, time_ms);
+    write_record(service, TimelineRecord { is_local_loss: is_local, ..record.diverging(shared, cause) }).await?;
 
     let why = match cause {
         DivergenceCause::WentBack => "etcd has gone back to older data",
@@ -251,6 +274,12 @@ impl TimelineKeeper {
         needs_survey |= std::mem::replace(&mut self.configured, configured) != self.configured;
         needs_survey |=
             service.archive.is_timeline_confirmed(&service.settings()) && std::mem::take(&mut self.awaits_comparison);
+
+        // The last member may start long after the quorum.
+        if self.cluster_start.is_none() {
+            self.cluster_start = cluster_start(service, view);
+            needs_survey |= self.cluster_start.is_some();
+        }
 
         if !needs_survey && polls(service, view) && schedule.take_poll() {
             needs_survey = self.have_records_changed(service).await.unwrap_or(true);
@@ -324,14 +353,18 @@ impl TimelineKeeper {
             copied_at = catalog.outlived_at(timeline);
         }
 
-        let start = self.unchecked_start.as_ref();
+        let mut starts = Vec::from_iter(self.unchecked_start.clone());
+        if !self.is_cluster_start_checked {
+            starts.extend(self.cluster_start.clone());
+        }
         if let Some(next) =
-            Box::pin(timeline_without_archive(service, view, &catalog, timeline, copied_at, start)).await?
+            Box::pin(timeline_without_archive(service, view, &catalog, timeline, copied_at, &starts)).await?
         {
             self.surveyed = Some((next, false));
             return Ok(Duration::ZERO);
         }
 
+        self.is_cluster_start_checked |= self.cluster_start.is_some() && catalog.bucket_failure.is_none();
         if self.unchecked_start.is_some() {
             if catalog.bucket_failure.is_none() {
                 self.unchecked_start = None;
@@ -432,7 +465,7 @@ async fn timeline_without_archive(
     catalog: &Catalog,
     timeline: &Timeline,
     copied_at: Option<ArchivePoint>,
-    start: Option<&UncheckedStart>,
+    starts: &[UncheckedStart],
 ) -> Result<Option<Timeline>, AppError> {
     let graph = &catalog.graph;
     if service.context.external.is_some() && !service.settings().archive.is_on {
@@ -446,7 +479,7 @@ async fn timeline_without_archive(
 
     let head = connect(service).await?.head().await?;
     let current = ArchivePoint { timeline: timeline.clone(), revision: head.revision };
-    let Some(fork) = graph.fork_without_archive(&catalog.facts, &catalog.viewer.node, &current, copied_at, start)
+    let Some(fork) = graph.fork_without_archive(&catalog.facts, &catalog.viewer.node, &current, copied_at, starts)
     else {
         return Ok(None);
     };
@@ -463,7 +496,7 @@ async fn timeline_without_archive(
     require_current_listing(service, &catalog.facts)?;
 
     let next = graph.unused_after(timeline);
-    record_fork(service, &next, fork.shared, fork.cause).await?;
+    record_fork(service, &next, fork).await?;
     Ok(Some(next))
 }
 

@@ -85,11 +85,11 @@ impl Catalog {
     /// Returns a report for each conflict of the cluster whose history is `own`.
     #[must_use]
     pub fn conflicts(&self, own: &History, invocation: &CliInvocation) -> Vec<ErrorReport> {
-        let report = |HistoryConflict { cause, other }| {
+        let report = |HistoryConflict { cause, other, is_local }| {
             let newest = self.newest(&other)?;
 
             // Without the bucket, a clone only sees the past that it shares with its original.
-            let is_shared = self.shared_revision(&newest.point) == Some(newest.point.revision);
+            let is_shared = !is_local && self.shared_revision(&newest.point) == Some(newest.point.revision);
             if self.bucket.is_none() && (cause == DivergenceCause::Copied || is_shared) {
                 return None;
             }

@@ -45,7 +45,8 @@ impl MetaBucket {
 
     /// Returns the revision up to which the history has been, or is being, compacted. Like etcd, it ignores an
     /// unfinished compaction that was scheduled at revision 0 (`restore` in `kvstore.go`).
-    pub(crate) fn compact_revision(&self) -> Option<i64> {
+    #[must_use]
+    pub fn compact_revision(&self) -> Option<i64> {
         self.scheduled_compaction.filter(|scheduled| *scheduled > 0).max(self.finished_compaction)
     }
 

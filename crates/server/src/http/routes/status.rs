@@ -401,6 +401,7 @@ fn snapshots_status(state: &ServerState, sample: &DiskSample) -> SnapshotsStatus
         timeline_record: timelines::record_upload(&state.snapshots),
         timeline: timelines::served_without_archive(&state.snapshots),
         machine_start_ms: *state.snapshots.machine_start_ms.lock(),
+        stored_at_start: state.context.stored_at_start.clone(),
         agreement: state.context.agreement.status(),
         suspect_folder: state.snapshots.suspect_folder.borrow().clone(),
         other_timelines,

@@ -117,7 +117,7 @@ pub(super) async fn choose_timeline(
 
     let TimelineDecision { choice, fork, agreed, unchecked_start } = recorder.decide(search);
     if let Some(fork) = fork {
-        record_fork(service, &choice.timeline, fork.shared, fork.cause).await?;
+        record_fork(service, &choice.timeline, fork).await?;
     }
     if agreed.is_some() {
         archive.note(|state| state.agreed = agreed);

@@ -8,7 +8,7 @@ use quorate_etcd::client::EtcdClient;
 use quorate_plan::archive::index::ArchiveIndex;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::archive::resume::{ResumeDecision, RevisionHistory, resume};
-use quorate_plan::history::continuation::TimelineChoice;
+use quorate_plan::history::continuation::{TimelineChoice, TimelineFork};
 use quorate_plan::history::record::DivergenceCause;
 use quorate_snapshot::archive::protect::RevisionEvidence;
 use quorate_snapshot::archive::segment::RevisionDigest;
@@ -73,7 +73,8 @@ pub(super) async fn open_watch(
         Some(ResumeDecision::Fork) => {
             let left = std::mem::replace(&mut timeline, unused);
             let end = ArchivePoint { revision: index.last_revision(&left).unwrap_or(0), timeline: left };
-            record_fork(service, &timeline, end, DivergenceCause::WentBack).await?;
+            let fork = TimelineFork { is_local: true, ..TimelineFork::new(end, DivergenceCause::WentBack) };
+            record_fork(service, &timeline, fork).await?;
         }
         Some(_) => tracing::warn!(
             event = "archive-skipped",

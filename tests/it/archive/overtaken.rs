@@ -1,0 +1,87 @@
+//! Rollbacks after which clients write past the lost revisions before the servers have compared etcd with the backups.
+
+use std::time::Duration;
+
+use quorate_base::clock;
+use quorate_base::error::ErrorCode;
+use quorate_plan::archive::clock::CLOCK_TOLERANCE_MS;
+
+use super::copies::write;
+use super::{archiving, flush, start_archiving};
+use crate::kit::{Cluster, Etcd, Node, copy_dir, delete_dir, eventually};
+use crate::recovery::json;
+use crate::restore::save;
+
+const SURVEY_DELAY: &str = "QUORATE_TEST_SURVEY_DELAY_MS";
+
+fn take_image(node: &Node) {
+    copy_dir(&node.etcd_dir(), &node.dir.path().join("image"));
+}
+
+fn boot_image(node: &Node) {
+    delete_dir(node.etcd_dir());
+    copy_dir(&node.dir.path().join("image"), &node.etcd_dir());
+}
+
+/// Waits for longer than the servers' clocks may differ, so that the order of a backup and a start is certain.
+fn wait_out_clock_tolerance() {
+    let until = clock::now() + Duration::from_millis(CLOCK_TOLERANCE_MS + 100);
+    eventually("a later time", || (clock::now() > until).then_some(()));
+}
+
+/// The rollback only shows once the last member has started. A snapshot from before that is not part of the loss.
+#[test]
+fn cluster_without_an_archive_reports_a_rollback_that_clients_have_overtaken() {
+    let mut cluster = Cluster::founding(&Etcd::usual(), 3).with(|node| node.arg("--etcd-archive=false"));
+    cluster.start_ready();
+    write(&cluster[0], 1, "shared");
+    cluster.stop();
+    cluster.all(take_image);
+
+    cluster.start_ready();
+    let lost = write(&cluster[0], 10, "lost");
+    let snapshot = save(&cluster[0]);
+    cluster.stop();
+    cluster.all(boot_image);
+    wait_out_clock_tolerance();
+
+    let mut cluster = cluster.with(|node| node.env(SURVEY_DELAY, "10000"));
+    cluster.nodes_mut()[..2].iter_mut().for_each(Node::start);
+    cluster.nodes_mut()[..2].iter_mut().for_each(Node::wait_ready);
+    assert!(write(&cluster[0], 20, "since") > lost);
+
+    wait_out_clock_tolerance();
+    save(&cluster[0]);
+    cluster[2].start_ready();
+    cluster[0].hint(ErrorCode::EtcdWentBack, &snapshot);
+
+    let plan = json(&cluster[0].quorate(&["restore", &snapshot, "--dry-run", "-ojson"]));
+    assert!(plan["lost_revisions"].is_null(), "{plan:#}");
+    cluster.stop();
+}
+
+#[test]
+fn archive_without_a_bucket_reports_a_rollback_that_clients_have_overtaken() {
+    let mut node = archiving(Node::new(&Etcd::usual()));
+    start_archiving(&mut node);
+    write(&node, 1, "shared");
+    node.stop();
+    take_image(&node);
+
+    node.start_ready();
+    let lost = write(&node, 3, "lost");
+    flush(&node);
+    node.stop();
+    boot_image(&node);
+
+    // Nothing compares etcd with the backups during this run.
+    let mut node = node.config("etcd-archive: false\n").env(SURVEY_DELAY, "3600000");
+    node.start_ready();
+    assert!(write(&node, 6, "since") > lost);
+    node.stop();
+
+    let mut node = node.arg("--etcd-archive=true").env(SURVEY_DELAY, "0");
+    node.start_ready();
+    node.hint(ErrorCode::EtcdWentBack, "");
+    node.stop();
+}
