@@ -408,7 +408,7 @@ pub struct SnapshotsStatus {
     /// When the server first served on its present machine, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_start_ms: Option<u64>,
-    /// The data that the member had on disk when the server started, if the archive was off.
+    /// The data that the member had on disk when the server started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_at_start: Option<StoredData>,
     /// What the server knows about the agreement of the members, on which it depends whether their backups are right.

@@ -59,7 +59,7 @@ pub struct ServerContext {
     pub external: Option<Arc<ExternalService>>,
     /// The p99 fsync latency of the data disk, measured before etcd was started.
     pub fsync_p99: Duration,
-    /// The data that the member had on disk before etcd was started. It is only read if the archive is off.
+    /// The data that the member had on disk before etcd was started.
     pub stored_at_start: Option<StoredData>,
     /// The state of the etcd process, from the supervisor.
     pub child: watch::Receiver<ChildStatus>,

@@ -6,10 +6,11 @@ use quorate_base::clock;
 use quorate_base::error::ErrorCode;
 use quorate_plan::archive::clock::CLOCK_TOLERANCE_MS;
 
-use super::copies::write;
+use super::copies::{original_and_copy, write};
 use super::{archiving, flush, start_archiving};
+use crate::kit::s3::Store;
 use crate::kit::{Cluster, Etcd, Node, copy_dir, delete_dir, eventually};
-use crate::recovery::json;
+use crate::recovery::{json, value};
 use crate::restore::save;
 
 const SURVEY_DELAY: &str = "QUORATE_TEST_SURVEY_DELAY_MS";
@@ -58,6 +59,51 @@ fn cluster_without_an_archive_reports_a_rollback_that_clients_have_overtaken() {
     let plan = json(&cluster[0].quorate(&["restore", &snapshot, "--dry-run", "-ojson"]));
     assert!(plan["lost_revisions"].is_null(), "{plan:#}");
     cluster.stop();
+}
+
+/// The archive has no segments to compare, because it was off when the writes were lost.
+#[test]
+fn new_archive_reports_an_overtaken_rollback_behind_a_local_snapshot() {
+    let mut node = archiving(Node::new(&Etcd::usual())).config("etcd-archive: false\n");
+    node.start_ready();
+    write(&node, 1, "shared");
+    node.stop();
+    take_image(&node);
+
+    node.start_ready();
+    let lost = write(&node, 3, "lost");
+    let snapshot = save(&node);
+    node.stop();
+    boot_image(&node);
+    wait_out_clock_tolerance();
+
+    let mut node = node.arg("--etcd-archive=true").env(SURVEY_DELAY, "5000");
+    node.start_ready();
+    assert!(write(&node, 6, "since") > lost);
+    node.hint(ErrorCode::EtcdWentBack, &snapshot);
+    node.stop();
+}
+
+/// The local archive has gone back with the disk, and the bucket only has snapshots.
+#[test]
+fn archive_reports_an_overtaken_rollback_behind_a_snapshot_in_the_bucket() {
+    let store = Store::start();
+    let [mut node, image] = original_and_copy(&store, &format!("{}etcd-s3-archive: false\n", store.config()));
+
+    node.start_ready();
+    let lost = write(&node, 3, "lost");
+    eventually("a backup", || (node.quorate(&["backup"]).code == Some(0)).then_some(()));
+    node.stop();
+    delete_dir(&node.data_dir);
+    copy_dir(&image.data_dir, &node.data_dir);
+    wait_out_clock_tolerance();
+
+    let mut node = node.env(SURVEY_DELAY, "5000");
+    node.start_ready();
+    assert!(write(&node, 6, "since") > lost);
+    node.restore_conflict(ErrorCode::EtcdWentBack);
+    assert_eq!(value(&node, "key"), "lost");
+    node.stop();
 }
 
 #[test]

@@ -105,6 +105,8 @@ pub struct TimelineSearch {
     found: Option<ArchivePoint>,
     /// The first timeline that has writes which etcd lacks.
     left: Option<Timeline>,
+    /// The start of the cluster according to its members' disks, if that was behind a snapshot in the bucket.
+    pub overtaken: Option<UncheckedStart>,
 }
 
 impl TimelineSearch {
@@ -175,7 +177,7 @@ impl RecorderFacts<'_> {
         later.retain(|one| Some(*one) > own && Some(*one) != followed);
         candidates.extend(later.into_iter().map(|one| candidate(one, CandidateRole::Other)));
 
-        TimelineSearch { candidates, unused: graph.unused_after(expected), found: None, left: None }
+        TimelineSearch { candidates, unused: graph.unused_after(expected), found: None, left: None, overtaken: None }
     }
 
     /// Chooses the timeline. `search` is the finished search, or `None` if the bucket has not been compared.
@@ -212,7 +214,7 @@ impl RecorderFacts<'_> {
         }
 
         TimelineDecision {
-            fork: search.left.map(|left| self.fork_from(left, unchecked.as_ref())),
+            fork: search.left.map(|left| self.fork_from(left, unchecked.as_ref(), search.overtaken)),
             agreed: Some(ArchivePoint { timeline: search.unused.clone(), revision: 0 }),
             choice: TimelineChoice { unused: search.unused.next(), timeline: search.unused },
             unchecked_start,
@@ -220,12 +222,28 @@ impl RecorderFacts<'_> {
     }
 
     /// Works out where and why etcd's data has parted from the bucket's files on `left`.
-    fn fork_from(&self, left: Timeline, unchecked: Option<&UncheckedStart>) -> TimelineFork {
+    fn fork_from(
+        &self,
+        left: Timeline,
+        unchecked: Option<&UncheckedStart>,
+        overtaken: Option<UncheckedStart>,
+    ) -> TimelineFork {
         // If the bucket has agreed with this run of etcd before, someone else has changed it since.
         let has_gone_back = self.position.is_some_and(|position| position.revision > self.revision);
         if let Some(agreed) = self.agreed.filter(|agreed| agreed.timeline == left && !has_gone_back) {
             let shared = ArchivePoint { timeline: left, revision: agreed.revision.max(self.start_revision) };
             return TimelineFork::new(shared, DivergenceCause::Copied);
+        }
+
+        // Clients have written past the lost revisions, so etcd's own start revision is too high. An earlier run may
+        // have archived some of the lost writes, which must stay visible.
+        if let Some(start) = overtaken.filter(|start| start.point.timeline == left) {
+            let archived = if self.position.is_none() { self.local.last_revision(&left) } else { None };
+            let shared = ArchivePoint { timeline: left, revision: start.point.revision.max(archived.unwrap_or(0)) };
+            return TimelineFork {
+                since_ms: Some(start.time_ms),
+                ..TimelineFork::new(shared, DivergenceCause::WentBack)
+            };
         }
 
         // The local archive may have more of the lost writes, unless it has been continued since.

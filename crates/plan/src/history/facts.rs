@@ -234,7 +234,15 @@ impl BackupFacts {
             let margin_ms = if summary.diverged_from().is_some() { MANIFEST_PRECISION_MS } else { 0 };
             (timeline.clone(), summary.first_ms.saturating_add(margin_ms))
         });
-        let placement = SnapshotPlacement { begun_ms: begun_ms.collect() };
+        let mut placement = SnapshotPlacement { begun_ms: begun_ms.collect() };
+
+        // On a server that has joined, the record of a fork may be the only file that names the earlier timeline.
+        for summary in all.values() {
+            if let Some(parent) = summary.diverged_from() {
+                placement.begun_ms.entry(parent.timeline.clone()).or_insert(summary.first_ms);
+            }
+        }
+
         for snapshot in self.snapshots.iter().filter(|snapshot| snapshot.timeline.is_none()) {
             all.entry(placement.timeline_of(snapshot)).or_default().add_snapshot(snapshot);
         }
@@ -263,11 +271,13 @@ mod tests {
         let fork = TimelineRecord::new(first.next(), RecordReason::Continued, "node", 6900)
             .diverging(ArchivePoint { timeline: first.clone(), revision: 3 }, DivergenceCause::WentBack);
 
-        let facts = BackupFacts { records: vec![known(created), known(fork)], ..BackupFacts::default() };
-        let (_, placement) = facts.summarize();
+        for records in [vec![known(created), known(fork.clone())], vec![known(fork)]] {
+            let facts = BackupFacts { records, ..BackupFacts::default() };
+            let (_, placement) = facts.summarize();
 
-        for (created_ms, expected) in [(1000, 1), (5000, 1), (6000, 1), (7000, 2)] {
-            assert_eq!(placement.timeline_at("a", created_ms).number, expected, "{created_ms}");
+            for (created_ms, expected) in [(1000, 1), (5000, 1), (6000, 1), (7000, 2)] {
+                assert_eq!(placement.timeline_at("a", created_ms).number, expected, "{created_ms} {:?}", facts.records);
+            }
         }
     }
 }

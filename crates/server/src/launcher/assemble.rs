@@ -143,7 +143,7 @@ pub(super) fn assemble(
         seal: seal_seen,
         uploads_by_default: watch::Sender::new(None),
         fsync_p99: prepared.fsync_p99,
-        stored_at_start: remembered.and_then(|record| stored_data(&config, &data, binary.datastore, record)),
+        stored_at_start: remembered.and_then(|record| stored_data(&data, binary.datastore, record)),
         child: handle.watch(),
         health: health.clone(),
         stopping: stopping_seen,
@@ -240,10 +240,9 @@ fn first_settings(config: &Config, data: &DataDir, remembered: Option<&ClusterRe
     SnapshotConfig { s3: settings.s3.avoiding(suspect_file::load(data).as_ref()), ..settings }
 }
 
-/// Describes the member's data on disk, unless a rollback would show without that. The archive compares the changes
-/// themselves, and a shared database has its own check.
-fn stored_data(config: &Config, data: &DataDir, datastore: Datastore, record: &ClusterRecord) -> Option<StoredData> {
-    if config.snapshot.archive.is_on || datastore.is_shared() {
+/// Describes the member's data on disk, unless it is a copy of a shared database, which has its own rollback check.
+fn stored_data(data: &DataDir, datastore: Datastore, record: &ClusterRecord) -> Option<StoredData> {
+    if datastore.is_shared() {
         return None;
     }
 

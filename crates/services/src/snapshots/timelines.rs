@@ -23,9 +23,7 @@ use quorate_plan::history::record::{
     DivergenceCause, KnownRecord, MachineStart, RecordReason, SavedSettings, TimelineRecord,
 };
 use quorate_plan::history::served::{ServedTimelines, UncheckedStart};
-use quorate_plan::history::stored;
 use quorate_plan::history::survey::{MissingRecords, SurveyFacts, settings_record_time};
-use quorate_plan::membership::ListedMember;
 use quorate_plan::snapshot_owner::SnapshotOwner;
 use quorate_snapshot::catalog::records::{self, RecordFile};
 use quorate_snapshot::catalog::{Catalog, served};
@@ -37,6 +35,7 @@ use tokio::time::sleep;
 use crate::agreement::guard;
 use crate::agreement::marks;
 use crate::cluster::view::ViewService;
+use crate::snapshots::archive::cluster_start::cluster_start;
 use crate::snapshots::archive::compare::{leave_timeline, require_current_listing};
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::bucket_watch::evidence::served_timeline;
@@ -90,20 +89,6 @@ pub(super) fn timeline_of_members(view: &ViewService, cluster_id: &str) -> Optio
         .filter_map(|status| status.snapshots.timeline.clone().or_else(|| status.archive.as_ref()?.timeline.clone()))
         .filter(|one| one.cluster_id == cluster_id)
         .max()
-}
-
-/// Returns the revision with which the cluster started, if every member has reported the data on its disk.
-fn cluster_start(service: &SnapshotService, view: &ViewService) -> Option<UncheckedStart> {
-    let facts = service.context.facts().ok()?;
-    let view = view.latest();
-
-    let stored_by = |member: &ListedMember| {
-        if member.id == facts.member_id {
-            return service.context.stored_at_start.clone();
-        }
-        view.as_ref()?.statuses.get(&member.id)?.snapshots.stored_at_start.clone()
-    };
-    stored::cluster_start(&facts.member_list.iter().map(stored_by).collect::<Vec<_>>())
 }
 
 /// Checks whether the operator has to decide between two histories. Until then, nothing is pruned in the bucket,
@@ -276,8 +261,8 @@ impl TimelineKeeper {
             service.archive.is_timeline_confirmed(&service.settings()) && std::mem::take(&mut self.awaits_comparison);
 
         // The last member may start long after the quorum.
-        if self.cluster_start.is_none() {
-            self.cluster_start = cluster_start(service, view);
+        if chooses_timeline(service) && self.cluster_start.is_none() {
+            self.cluster_start = cluster_start(service);
             needs_survey |= self.cluster_start.is_some();
         }
 
@@ -521,7 +506,7 @@ fn settings_record(
     Some(configured_record(service, timeline, machine, time_ms))
 }
 
-fn locator(service: &SnapshotService, cluster_id: &str) -> Result<SnapshotLocator, AppError> {
+pub(super) fn locator(service: &SnapshotService, cluster_id: &str) -> Result<SnapshotLocator, AppError> {
     let locator = stores(service, BTreeMap::new())?.locator(false, |_| {});
     Ok(SnapshotLocator { owner: locator.owner.clone().in_cluster(cluster_id), ..locator })
 }

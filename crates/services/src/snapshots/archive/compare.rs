@@ -15,6 +15,7 @@ use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::archive::resume::{MAX_CATCH_UP_REVISIONS, RevisionHistory, TimelineAgreement};
 use quorate_plan::history::continuation::OwnBackups;
 use quorate_plan::history::facts::BackupFacts;
+use quorate_plan::history::served::UncheckedStart;
 use quorate_snapshot::archive::protect::RevisionEvidence;
 use quorate_snapshot::archive::segment::{RevisionDigest, RevisionHasher};
 use quorate_snapshot::archive::store::{BucketArchive, LocalArchive};
@@ -24,6 +25,7 @@ use tokio::time::timeout;
 
 use crate::agreement::guard;
 use crate::agreement::marks;
+use crate::snapshots::archive::cluster_start::start_behind;
 use crate::snapshots::archive::error::{NotCompared, WatchError};
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::archive::state::BucketComparison;
@@ -95,7 +97,8 @@ async fn compare_files(
         };
         own.is_contradicted_by(listed, timeline)
     };
-    if is_contradicted {
+    let is_overtaken = overtaken_start(service, listed).is_some_and(|start| start.point.timeline == *timeline);
+    if is_contradicted || is_overtaken {
         return Ok(TimelineAgreement::Different);
     }
 
@@ -120,6 +123,13 @@ async fn compare_files(
         });
     }
     Ok(found)
+}
+
+/// Returns the start of the cluster, if it was behind a snapshot in the bucket. Once the bucket has agreed with etcd,
+/// this returns `None`, because the uploads since then would be taken for the lost writes.
+pub(super) fn overtaken_start(service: &SnapshotService, listed: &BackupFacts) -> Option<UncheckedStart> {
+    let has_agreed = service.archive.state.borrow().agreed.is_some();
+    if has_agreed { None } else { start_behind(service, listed) }
 }
 
 fn first_revision(listed: &ArchiveIndex, timeline: &Timeline) -> i64 {

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::cluster::view::ViewService;
 use crate::snapshots::archive::bucket_upkeep::open_catalog;
-use crate::snapshots::archive::compare::compare;
+use crate::snapshots::archive::compare::{compare, overtaken_start};
 use crate::snapshots::archive::moments::connect;
 use crate::snapshots::archive::state::BucketComparison;
 use crate::snapshots::service::SnapshotService;
@@ -57,6 +57,8 @@ async fn find_in_bucket(
         };
         search.note(agreement);
     }
+
+    search.overtaken = overtaken_start(service, &catalog.facts);
     Ok(search)
 }
 

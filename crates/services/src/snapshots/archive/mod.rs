@@ -8,6 +8,7 @@
 //! writes.
 
 mod bucket_upkeep;
+pub(crate) mod cluster_start;
 pub(crate) mod compare;
 pub(super) mod error;
 mod evidence;
@@ -30,8 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::error::AppError;
-use quorate_base::log_failure;
-use tokio::time::timeout;
+use quorate_base::{faults, log_failure};
+use tokio::time::{sleep, timeout};
 
 pub(crate) use self::bucket_upkeep::open_catalog;
 use crate::cluster::view::ViewService;
@@ -44,6 +45,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
 /// trial.
 pub async fn run(service: Arc<SnapshotService>, view: Arc<ViewService>, decided: impl Future<Output = ()>) {
     decided.await;
+    sleep(faults::tunable("QUORATE_TEST_SURVEY_DELAY_MS", Duration::ZERO)).await;
+
     let running = service.archive.running.lock().await;
     let mut exiting = service.archive.exiting.subscribe();
     let (recorded, is_recorded) = tokio::sync::oneshot::channel();

@@ -6,18 +6,21 @@ use quorate_config::SnapshotConfig;
 use quorate_etcd::changes::{ChangeStream, ClusterHead};
 use quorate_etcd::client::EtcdClient;
 use quorate_plan::archive::index::ArchiveIndex;
+use quorate_plan::archive::name::Timeline;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::archive::resume::{ResumeDecision, RevisionHistory, resume};
 use quorate_plan::history::continuation::{TimelineChoice, TimelineFork};
 use quorate_plan::history::record::DivergenceCause;
+use quorate_plan::history::served::UncheckedStart;
 use quorate_snapshot::archive::protect::RevisionEvidence;
 use quorate_snapshot::archive::segment::RevisionDigest;
 
 use crate::cluster::view::ViewService;
+use crate::snapshots::archive::cluster_start::start_behind;
 use crate::snapshots::archive::compare::{differs, live_digest, local_evidence};
 use crate::snapshots::archive::fork::choose_timeline;
 use crate::snapshots::service::SnapshotService;
-use crate::snapshots::timelines::record_fork;
+use crate::snapshots::timelines::{locator, record_fork};
 
 /// A watch that has been opened, and the point after which it delivers changes.
 pub(super) struct OpenedWatch {
@@ -25,6 +28,24 @@ pub(super) struct OpenedWatch {
     pub after: ArchivePoint,
     /// The digest of the revision in `after`, if it is known.
     pub digest: Option<RevisionDigest>,
+}
+
+/// Returns the start of the cluster, if an earlier local snapshot of `timeline` has writes that it then lacked.
+/// The archive cannot show those writes if it was off.
+async fn start_behind_snapshot(
+    service: &SnapshotService,
+    view: &ViewService,
+    timeline: &Timeline,
+) -> Option<UncheckedStart> {
+    let own = service.context.stored_at_start.as_ref().filter(|own| own.timeline == *timeline)?;
+    let catalog = locator(service, &timeline.cluster_id).ok()?.local_catalog().await.ok()?;
+
+    // Only wait for the other members if this member's data was behind.
+    if catalog.graph.summary(timeline).last_revision <= own.max_revision {
+        return None;
+    }
+    view.recent().await;
+    start_behind(service, &catalog.facts)
 }
 
 /// Starts the watch where the archive ends, or at etcd's current revision if that is impossible.
@@ -46,7 +67,10 @@ pub(super) async fn open_watch(
     let stored = index.segments_of(&timeline).map(|segment| segment.name.last).max();
     let archived = stored.or(index.last_revision(&timeline)).or(previous.filter(|revision| *revision <= current));
 
-    let mut decision = (index.last_revision(&timeline) > Some(current)).then_some(ResumeDecision::Fork);
+    let behind = if previous.is_none() { start_behind_snapshot(service, view, &timeline).await } else { None };
+    let has_gone_back = behind.is_some() || index.last_revision(&timeline) > Some(current);
+
+    let mut decision = has_gone_back.then_some(ResumeDecision::Fork);
     if let (None, Some(revision)) = (decision, archived) {
         let stored = local_evidence(service, config, index, &timeline, revision).await?;
         let mut next = resume(revision, current, client.history_of(revision).await?);
@@ -72,8 +96,12 @@ pub(super) async fn open_watch(
     match decision {
         Some(ResumeDecision::Fork) => {
             let left = std::mem::replace(&mut timeline, unused);
-            let end = ArchivePoint { revision: index.last_revision(&left).unwrap_or(0), timeline: left };
-            let fork = TimelineFork { is_local: true, ..TimelineFork::new(end, DivergenceCause::WentBack) };
+            let started_at = behind.as_ref().map(|start| start.point.revision);
+            let revision = index.last_revision(&left).max(started_at).unwrap_or(0);
+            let end = ArchivePoint { timeline: left, revision };
+
+            let since_ms = behind.map(|start| start.time_ms);
+            let fork = TimelineFork { shared: end, cause: DivergenceCause::WentBack, since_ms, is_local: true };
             record_fork(service, &timeline, fork).await?;
         }
         Some(_) => tracing::warn!(
