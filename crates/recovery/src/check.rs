@@ -10,7 +10,6 @@ use quorate_base::clock;
 use quorate_base::datadir::lock;
 use quorate_base::error::AppError;
 use quorate_base::job::blocking;
-use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::data_state;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::etcd_version::DataVersionFacts;
@@ -103,7 +102,7 @@ impl RecoveryOperation<'_> {
         kind: OperationKind,
         path: Option<PathBuf>,
     ) -> Result<CheckedRecovery, AppError> {
-        let before = record_file::load(self.data)?;
+        let before = crate::record_in_use::load(self.data)?;
         let found = data_state(self.data)?;
         let paths = RecoveryPaths::of(self.data, clock::unix_seconds(clock::now()))?;
 

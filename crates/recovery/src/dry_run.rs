@@ -125,7 +125,7 @@ impl RecoveryOperation<'_> {
 
     /// Describes a reset without reading the database, because etcd may be writing to it.
     fn outline_reset(&self) -> Result<RecoveryReport, AppError> {
-        let before = quorate_etcd::cluster::record_file::load(self.data)?;
+        let before = crate::record_in_use::load(self.data)?;
         if !self.options.leaves_stalled_restore {
             self.check_data(data_state(self.data)?, before.as_ref())?;
         }

@@ -13,6 +13,7 @@ use quorate_base::error::{ActionCondition, Advice, AppError, ErrorReport, diagno
 use quorate_base::text::{escape_control, format_ago};
 use quorate_base::{clock, log_failure, shell};
 use quorate_config::Config;
+use quorate_etcd::cluster::record_file;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::doubt::DoubtMark;
 use quorate_plan::history::record::RecordReason;
@@ -26,7 +27,7 @@ use quorate_snapshot::list::SnapshotStatus;
 use quorate_snapshot::store::locate::{SearchScope, SnapshotLocator, with_rke1_dirs};
 use quorate_snapshot::store::select::{self, log_notice};
 
-use crate::{build, retired};
+use crate::{build, record_in_use, retired};
 
 /// Timeout for listing the backups in S3.
 const S3_TIMEOUT: Duration = Duration::from_secs(30);
@@ -111,11 +112,14 @@ impl KnownSnapshots {
 
 /// Returns the locator with which a stopped server looks for backups.
 pub(crate) fn locator(config: &Config, data: &DataDir) -> SnapshotLocator {
+    let stored = record_file::load(data).ok().flatten();
+    let followed = stored.and_then(|stored| record_in_use::followed(data, &stored));
+
     SnapshotLocator {
         dirs: with_rke1_dirs(config.snapshot.place(data)),
         s3: config.snapshot.s3.clone(),
         provider: None,
-        owner: quorate_etcd::cluster::record_file::snapshot_owner(data, &config.node_name, None),
+        owner: record_file::snapshot_owner(data, &config.node_name, followed.map(|record| record.identity())),
         whose: SearchScope::ServerElseCluster(config.token.clone()),
         data: data.clone(),
         notify: log_notice,

@@ -70,6 +70,7 @@ pub mod offline_snapshot;
 pub mod operation;
 pub mod options;
 pub mod preload;
+mod record_in_use;
 pub mod rejoin;
 pub mod replay;
 pub mod report;

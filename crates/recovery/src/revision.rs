@@ -30,7 +30,7 @@ pub fn revision_in_use(data: &DataDir) -> i64 {
 /// Returns what is lost if the backup `origin` replaces the data in use.
 #[must_use]
 pub fn loss_by(data: &DataDir, origin: &BackupOrigin, keeps_leases: bool) -> RestoreLoss {
-    let record = quorate_etcd::cluster::record_file::load(data).ok().flatten().unwrap_or_default();
+    let record = crate::record_in_use::load(data).ok().flatten().unwrap_or_default();
     origin.loss(&record.cluster_id, database_revision(data), keeps_leases)
 }
 

@@ -320,6 +320,39 @@ fn newer_copy_with_an_outdated_cluster_id_blocks_a_refill() {
     second.stop();
 }
 
+/// A copy follows a restore before its server records the new cluster ID. The backups of the restored cluster must not
+/// replace that copy, because it may have later writes.
+#[test]
+fn copy_with_an_outdated_cluster_id_is_not_replaced_by_its_own_backups() {
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let [mut first, mut second] = start_two(&database);
+    wait_restorable(&first);
+    let good = put(&first, "key", "good").to_string();
+    put(&second, "key", "bad");
+    eventually("both servers in the member list", || (first.members()?.len() == 2).then_some(()));
+
+    let outdated = cluster_record(&second);
+    restored(&first, &["--to", &good], "online");
+    assert_eq!(value(&second, "key"), "good");
+    wait_restorable(&second);
+    first.stop();
+    second.stop();
+
+    second = second.arg("--etcd-archive=false");
+    second.start_ready();
+    put(&second, "key", "not archived");
+    second.stop();
+    std::fs::write(second.server_dir().join("cluster.json"), outdated.to_string()).unwrap();
+    database.execute("postgres", "DROP DATABASE cluster WITH (FORCE)");
+
+    restored(&second, &[], "reset");
+    second.start_ready();
+    assert_eq!(value(&second, "key"), "not archived");
+    eventually("the reset's timeline record", || second.has_event("timeline-recorded").then_some(()));
+    assert!(second.status_json()["snapshots"]["other_timelines"].is_null());
+    second.stop();
+}
+
 /// After a restore without a bump, the newer copy has the lower revision.
 #[test]
 fn copy_that_has_followed_a_restore_without_a_bump_blocks_a_refill() {

@@ -185,7 +185,7 @@ async fn assess_cluster(
     found: &mut RecoveryAssessment,
 ) -> Result<(), AppError> {
     let is_shared = binary::datastore(config, data).is_shared();
-    let record = record_file::load(data)?.unwrap_or_default();
+    let record = crate::record_in_use::load(data)?.unwrap_or_default();
     let members = if is_shared { 1 } else { record.member_count().max(1) };
 
     let peers = if is_shared {

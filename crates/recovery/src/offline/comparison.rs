@@ -8,7 +8,6 @@ use quorate_base::durable::{self, DirError};
 use quorate_base::error::{AdvisedAction, AppError, ErrorCode, ErrorReport, ServiceVerb, diagnostic};
 use quorate_base::job::JobControl;
 use quorate_config::Config;
-use quorate_etcd::cluster::record_file;
 use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::command::advise;
 use quorate_plan::history::choose::HistoryChoice;
@@ -193,7 +192,7 @@ pub(super) fn newer_own_data(data: &DataDir, found: &RecoveryAssessment) -> Resu
     } else {
         // Clients cannot have written to restored data before the server has started with it.
         let is_unserved = served::load(data).is_restore_unrecorded(&found.cluster_id) && data.reset_flag().exists();
-        let lives = record_file::load(data)?.unwrap_or_default().lives;
+        let lives = crate::record_in_use::load(data)?.unwrap_or_default().lives;
         !is_unserved && lives.iter().any(|life| life.cluster_id == found.newest_cluster_id)
     };
     let RestoreSituation { data, has_newer_backup, activity, .. } = found.situation;
