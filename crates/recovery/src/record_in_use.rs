@@ -15,7 +15,7 @@ pub(crate) fn load(data: &DataDir) -> Result<Option<ClusterRecord>, AppError> {
     Ok(stored.map(|stored| followed(data, &stored).unwrap_or(stored)))
 }
 
-/// Returns the record for the local copy of a shared database, if that copy has another cluster ID than `stored`.
+/// Returns the record for the local copy of a shared database, if that copy has a cluster ID that `stored` lacks.
 pub(crate) fn followed(data: &DataDir, stored: &ClusterRecord) -> Option<ClusterRecord> {
     if stored.cluster_id.is_empty() || !data.datastore().is_some_and(Datastore::is_shared) {
         return None;
@@ -23,6 +23,13 @@ pub(crate) fn followed(data: &DataDir, stored: &ClusterRecord) -> Option<Cluster
 
     let cluster_id = format!("{:x}", datastore::sqlite_cluster_id(&data.open_member().ok()??)?);
     if cluster_id == stored.cluster_id {
+        return None;
+    }
+
+    // An undo returns to an earlier ID. Under that ID, the backups of the undone cluster would count as newer.
+    let mut earlier =
+        stored.lives.iter().map(|life| &life.cluster_id).chain(stored.lineage.iter().map(|one| &one.cluster_id));
+    if earlier.any(|id| *id == cluster_id) {
         return None;
     }
 

@@ -18,7 +18,6 @@ use quorate_config::Config;
 use quorate_config::server_url::ServerUrl;
 use quorate_etcd::binary;
 use quorate_etcd::cluster::external_record::ExternalRecord;
-use quorate_etcd::cluster::record_file;
 use quorate_etcd::data_state::has_data;
 use quorate_pki::CaBundle;
 use quorate_plan::archive::resolve::ArchivePoint;
@@ -85,7 +84,7 @@ impl OwnCluster {
             return Self::default();
         }
 
-        let record = record_file::load(data).ok().flatten().unwrap_or_default();
+        let record = crate::record_in_use::load(data).ok().flatten().unwrap_or_default();
         let mut ids: BTreeSet<String> = served::load(data).clusters.into_iter().collect();
         ids.extend(record.lives.into_iter().map(|life| life.cluster_id));
         ids.extend(record.lineage.into_iter().map(|identity| identity.cluster_id));

@@ -216,7 +216,7 @@ pub async fn check(config: &Config, backup: RestoredData<'_>, excluded: &[String
 /// Runs [`check`] before this server's local copy refills a shared database.
 pub(crate) async fn check_other_copies(config: &Config, excluded: &[String]) -> Result<Vec<String>, AppError> {
     let data = &config.data();
-    let cluster_id = record_file::load(data)?.unwrap_or_default().cluster_id;
+    let cluster_id = crate::record_in_use::load(data)?.unwrap_or_default().cluster_id;
     // Unlike a backup, this copy is as good as another copy at the same revision.
     let position =
         BackupPosition { cluster_id: Some(&cluster_id), revision: database_revision(data).saturating_add(1) };
