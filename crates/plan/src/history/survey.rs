@@ -1,17 +1,18 @@
 //! Decides what a server does after it has listed all backups: which records it writes, whether it leaves its timeline
 //! although it has no archive, and whether it has to list the backups again soon.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use crate::archive::index::StoredSegment;
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::history::choose::Viewer;
 use crate::history::continuation::TimelineFork;
-use crate::history::facts::{BackupFacts, SnapshotFacts};
+use crate::history::facts::BackupFacts;
 use crate::history::graph::{History, TimelineGraph};
 use crate::history::record::{DivergenceCause, KnownRecord, MachineStart, SavedSettings, TimelineRecord, Trust};
 use crate::history::served::{TimelineChange, UncheckedStart};
+use crate::history::stored::has_lost_snapshot;
 
 /// How long the first base of another timeline is awaited.
 const FIRST_BASE_TIMEOUT_MS: u64 = 3_600_000;
@@ -69,6 +70,7 @@ impl TimelineGraph {
 
     /// Returns the fork with which `node` leaves its timeline while its archive is off. etcd is at `current`.
     /// `copied_at` is where a copy of the server has started, and `starts` have not been compared with the backups yet.
+    /// `taken` names the snapshots of this process.
     #[must_use]
     pub fn fork_without_archive(
         &self,
@@ -77,16 +79,15 @@ impl TimelineGraph {
         current: &ArchivePoint,
         copied_at: Option<ArchivePoint>,
         starts: &[UncheckedStart],
+        taken: &HashSet<String>,
     ) -> Option<TimelineFork> {
         if let Some(shared) = copied_at {
             return Some(TimelineFork::new(shared, DivergenceCause::Copied));
         }
 
         // Clients may have written past the lost revisions before the bucket could be listed.
-        let placed =
-            |one: &SnapshotFacts| SnapshotFacts { timeline: Some(self.placement.timeline_of(one)), ..one.clone() };
         let outdated = starts.iter().filter(|start| {
-            let lacks_snapshot = facts.snapshots.iter().any(|one| start.lacks(&placed(one)));
+            let lacks_snapshot = has_lost_snapshot(start, facts, taken);
 
             // Another server may still be archiving, and its clock may be behind.
             let is_lost = |StoredSegment { name, .. }: &StoredSegment| name.writer == node && start.lacks_segment(name);
@@ -184,8 +185,14 @@ mod tests {
             (20, Some(point("a", 9)), None, Some((9, Copied))),
         ] {
             let current = point("a", revision);
-            let fork =
-                folder.graph().fork_without_archive(&folder.facts, "on-a", &current, copied_at, start.as_slice());
+            let fork = folder.graph().fork_without_archive(
+                &folder.facts,
+                "on-a",
+                &current,
+                copied_at,
+                start.as_slice(),
+                &HashSet::new(),
+            );
             assert_eq!(fork.map(|fork| (fork.shared.revision, fork.cause)), expected, "{revision} {start:?}");
         }
     }
@@ -202,7 +209,8 @@ mod tests {
             ("another server's segment", "on-b", 7, 60_000, None),
         ] {
             let start = UncheckedStart { point: point("a", revision), time_ms };
-            let fork = folder.graph().fork_without_archive(&folder.facts, node, &current, None, &[start]);
+            let fork =
+                folder.graph().fork_without_archive(&folder.facts, node, &current, None, &[start], &HashSet::new());
             assert_eq!(fork.map(|fork| fork.shared.revision), expected, "{what}");
         }
     }

@@ -464,10 +464,9 @@ async fn timeline_without_archive(
 
     let head = connect(service).await?.head().await?;
     let current = ArchivePoint { timeline: timeline.clone(), revision: head.revision };
-    let Some(fork) = graph.fork_without_archive(&catalog.facts, &catalog.viewer.node, &current, copied_at, starts)
-    else {
-        return Ok(None);
-    };
+    let taken = service.archive.taken_snapshots();
+    let fork = graph.fork_without_archive(&catalog.facts, &catalog.viewer.node, &current, copied_at, starts, &taken);
+    let Some(fork) = fork else { return Ok(None) };
     if head.cluster_id != timeline.cluster_id {
         return Ok(None);
     }

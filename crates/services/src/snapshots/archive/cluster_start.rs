@@ -25,5 +25,5 @@ pub(crate) fn cluster_start(service: &SnapshotService) -> Option<UncheckedStart>
 /// Returns the start of the cluster, if an earlier snapshot in `listed` has writes that the cluster then lacked.
 pub(super) fn start_behind(service: &SnapshotService, listed: &BackupFacts) -> Option<UncheckedStart> {
     let start = cluster_start(service)?;
-    stored::has_lost_snapshot(&start, listed, &service.archive.state.borrow().taken).then_some(start)
+    stored::has_lost_snapshot(&start, listed, &service.archive.taken_snapshots()).then_some(start)
 }

@@ -319,6 +319,11 @@ impl ArchiveService {
         self.note(|state| _ = state.taken.insert(name.to_owned()));
     }
 
+    /// Returns the names of the snapshots that this process has taken.
+    pub(crate) fn taken_snapshots(&self) -> HashSet<String> {
+        self.state.borrow().taken.clone()
+    }
+
     pub(super) async fn wait_until_closing(&self) {
         let _ = self.closing.subscribe().wait_for(|is_closing| *is_closing).await;
     }
