@@ -11,6 +11,7 @@
 //! |---|---|
 //! | [`page`], [`database`], [`walk`] | Parse a page, open a database, and traverse and verify its tree |
 //! | [`keyspace`], [`schema`], [`leases`] | Parse the contents of etcd's buckets |
+//! | [`recent`], [`last_changes`] | Read the newest records, and compare them between two databases |
 //! | [`edit`], [`patch`], [`bulk`] | Modify an existing database, or write a new database |
 //! | [`wal`], [`client_writes`] | Read and write the WAL, and find client writes in it |
 //! | [`membership`], [`raft_snapshot`] | Derive the IDs and the Raft snapshot of a new cluster |
@@ -23,6 +24,7 @@ pub mod client_writes;
 pub mod database;
 pub mod edit;
 pub mod keyspace;
+pub mod last_changes;
 pub mod leases;
 pub mod membership;
 pub mod page;

@@ -40,14 +40,19 @@ impl BucketVisitor for CompactionMark {
     }
 }
 
+/// Returns the revision up to which a compaction has begun, or 0 if there has been none.
+pub(crate) fn compaction_mark<I: ReadAt + ?Sized>(database: &BoltDatabase<'_, I>) -> Result<i64, ReadError> {
+    let mut mark = CompactionMark(0);
+    database.walk_bucket(b"meta", &mut mark)?;
+    Ok(mark.0)
+}
+
 impl RecentRecords {
     /// Reads the records after `revision`. The result is empty if a compaction may have removed some of them, or if
     /// they have more than `max_bytes`.
     pub fn read<I: ReadAt + ?Sized>(image: &I, revision: i64, max_bytes: usize) -> Result<Self, ReadError> {
         let database = BoltDatabase::open_newest(image)?;
-        let mut compacted = CompactionMark(0);
-        database.walk_bucket(b"meta", &mut compacted)?;
-        if compacted.0 > revision {
+        if compaction_mark(&database)? > revision {
             return Ok(Self::default());
         }
         let from = keyspace::revision_key(revision + 1);

@@ -6,8 +6,10 @@ use quorate_base::error::AppError;
 use quorate_boltdb::database::BoltDatabase;
 use quorate_boltdb::edit::{BoltEditor, EditError};
 use quorate_boltdb::keyspace;
+use quorate_boltdb::last_changes::LastChanges;
 use quorate_etcd::data_state::{entries_after_index, writes_after_index};
 use quorate_plan::restore::loss::RestoreLoss;
+use quorate_snapshot::file::SnapshotFile;
 use quorate_snapshot::inspect::meta_bucket::MetaBucket;
 use quorate_snapshot::provenance::BackupOrigin;
 use quorate_snapshot::verify::VerifyError;
@@ -18,6 +20,9 @@ use crate::build::BuildError;
 use crate::gate::GateError;
 use crate::journal::fault_point;
 
+/// The number of attempts to read the data in use, because a running server may overwrite pages while they are read.
+const MAX_READ_ATTEMPTS: usize = 10;
+
 /// Returns the newest revision that this server's clients may have seen, according to the database in use and the
 /// cluster record. Returns 0 if neither can be read.
 ///
@@ -27,11 +32,34 @@ pub fn revision_in_use(data: &DataDir) -> i64 {
     database_revision(data).max(recorded)
 }
 
-/// Returns what is lost if the backup `origin` replaces the data in use.
+/// Returns what is lost if the backup `origin` replaces the data in use. `file` is the backup, if it could be opened.
+/// This blocks.
 #[must_use]
-pub fn loss_by(data: &DataDir, origin: &BackupOrigin, keeps_leases: bool) -> RestoreLoss {
+pub fn loss_by(data: &DataDir, origin: &BackupOrigin, file: Option<&SnapshotFile>, keeps_leases: bool) -> RestoreLoss {
     let record = crate::record_in_use::load(data).ok().flatten().unwrap_or_default();
-    origin.loss(&record.cluster_id, database_revision(data), keeps_leases)
+    let loss = origin.loss(&record.cluster_id, database_revision(data), keeps_leases);
+    let (Some(revision), Some(_)) = (loss.after_revision, loss.revisions) else { return loss };
+
+    // A clone has the same timeline, and so does a cluster whose rollback has not been noticed.
+    if file.is_some_and(|file| continues(data, file, revision)) {
+        loss
+    } else {
+        RestoreLoss { after_revision: None, revisions: None, ..loss }
+    }
+}
+
+/// Checks whether `backup`, which ends at `revision`, has the last changes that the data in use had by then. Returns
+/// false if either cannot be read.
+fn continues(data: &DataDir, backup: &SnapshotFile, revision: i64) -> bool {
+    let Ok(backed_up) = LastChanges::read(&backup.database, revision) else { return false };
+
+    let read_in_use = || {
+        if data.datastore().is_some_and(|found| !found.is_etcd()) {
+            return datastore::sqlite_last_changes(&data.open_member().ok()??, revision);
+        }
+        LastChanges::read(&data.bolt().ok()??, revision).ok()
+    };
+    (0..MAX_READ_ATTEMPTS).find_map(|_| read_in_use()).is_some_and(|in_use| in_use.are_in(&backed_up))
 }
 
 /// Checks whether the WAL may have client writes that the database file lacks. etcd commits that file in batches, so a
@@ -74,8 +102,7 @@ pub fn database_revision(data: &DataDir) -> i64 {
         return data.open_member().ok().flatten().and_then(|member| datastore::sqlite_revision(&member)).unwrap_or(0);
     }
     let Some(database) = data.bolt().ok().flatten() else { return 0 };
-    // Retry, because a running etcd may overwrite the pages while they are being read.
-    (0..10).find_map(|_| build::last_revision(&database).ok()).unwrap_or(0)
+    (0..MAX_READ_ATTEMPTS).find_map(|_| build::last_revision(&database).ok()).unwrap_or(0)
 }
 
 /// Bumps the database of a stopped etcd to revision `target` in one transaction, and schedules a compaction at that

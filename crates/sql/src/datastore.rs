@@ -14,6 +14,7 @@ use quorate_base::error::diagnostic;
 use quorate_base::{datadir, durable};
 use quorate_boltdb::database::BoltDatabase;
 use quorate_boltdb::keyspace;
+use quorate_boltdb::last_changes::LastChanges;
 use quorate_boltdb::membership::InitialMembership;
 use quorate_boltdb::recent::RecentRecords;
 use rusqlite::{Connection, OpenFlags};
@@ -199,11 +200,37 @@ pub fn sqlite_revision(member: &DirHandle) -> Option<i64> {
 /// be read.
 #[must_use]
 pub fn sqlite_start_revision(member: &DirHandle) -> Option<i64> {
+    read_with_log(member, reached_revision)
+}
+
+/// Returns the last changes up to `revision` in the SQLite file in `member`, or `None` if it has not reached that
+/// revision or cannot be read. This can fail while a server is writing.
+#[must_use]
+pub fn sqlite_last_changes(member: &DirHandle, revision: i64) -> Option<LastChanges> {
+    let read = |connection: &Connection| {
+        if reached_revision(connection)? < revision {
+            return Ok(None);
+        }
+
+        let mut changes = LastChanges::new(revision, store::compact_revision(connection)?);
+        let first_row = store::first_row_from(connection, changes.first_revision())?;
+        store::scan(connection, first_row, |row| Ok(changes.add(&row.change())))?;
+        Ok(Some(changes))
+    };
+    read_with_log(member, read)?
+}
+
+/// Returns the current revision, whose rows a compaction may have removed.
+fn reached_revision(connection: &Connection) -> rusqlite::Result<i64> {
+    Ok(store::newest_revision(connection)?.max(store::compact_revision(connection)?))
+}
+
+/// Calls `read` on the SQLite file in `member`, together with its write-ahead log if it has one.
+fn read_with_log<T>(member: &DirHandle, read: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
     let file = member.file(SQLITE_FILE).ok()??;
     let has_log = member.stat(SQLITE_WAL_FILE).ok()?.is_some_and(|log| log.len() > 0);
-    let connection = if has_log { open_with_log(&file) } else { open_immutable(&file) }.ok()?;
-
-    Some(store::newest_revision(&connection).ok()?.max(store::compact_revision(&connection).ok()?))
+    let connection = if has_log { open_with_log(&file) } else { open_immutable(&file) };
+    read(&connection.ok()?).ok()
 }
 
 /// Returns the ID of the cluster whose data is in the SQLite file in `member`, or `None` if it cannot be read.

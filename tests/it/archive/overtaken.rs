@@ -10,7 +10,7 @@ use super::copies::{original_and_copy, write};
 use super::{archiving, flush, start_archiving};
 use crate::kit::s3::Store;
 use crate::kit::{Cluster, Etcd, Node, copy_dir, delete_dir, eventually};
-use crate::recovery::{json, value};
+use crate::recovery::{json, restore, value};
 use crate::restore::save;
 
 const SURVEY_DELAY: &str = "QUORATE_TEST_SURVEY_DELAY_MS";
@@ -130,4 +130,38 @@ fn archive_without_a_bucket_reports_a_rollback_that_clients_have_overtaken() {
     node.start_ready();
     node.hint(ErrorCode::EtcdWentBack, "");
     node.stop();
+}
+
+/// Nothing reports this rollback, and the data ends at the snapshot's revision, so only their contents differ.
+#[test]
+fn plan_counts_no_changes_after_a_snapshot_that_the_data_does_not_continue() {
+    for node in [Node::new(&Etcd::usual()), Node::new(&Etcd::usual()).arg("--datastore-endpoint=sqlite://")] {
+        let mut node = node.arg("--etcd-archive=false").env(SURVEY_DELAY, "3600000");
+        node.start_serving();
+        write(&node, 1, "shared");
+        let shared = save(&node);
+        node.stop();
+        take_image(&node);
+
+        node.start_serving();
+        let end = write(&node, 10, "lost");
+        let lost = save(&node);
+        node.stop();
+        boot_image(&node);
+
+        node.start_serving();
+        while write(&node, 1, "since") < end {}
+
+        let counts = |node: &Node| {
+            [&shared, &lost]
+                .map(|snapshot| json(&restore(node, &[snapshot, "--dry-run", "-ojson"]))["lost_revisions"].as_u64())
+        };
+        let online = counts(&node);
+        node.stop();
+
+        for [after_shared, after_lost] in [online, counts(&node)] {
+            assert!(after_shared > Some(0));
+            assert_eq!(after_lost, None);
+        }
+    }
 }

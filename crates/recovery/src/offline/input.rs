@@ -172,7 +172,7 @@ impl RestoredBackup {
         };
 
         let exact_name = self.resolved.exact_name();
-        let (fetched, input) = if let Some(staged) = operation.options.staged.take(&self.resolved.location()) {
+        let (fetched, mut input) = if let Some(staged) = operation.options.staged.take(&self.resolved.location()) {
             staged
         } else {
             let mut fetched = Box::pin(self.resolved.fetch(&options, scratch)).await?;
@@ -187,7 +187,11 @@ impl RestoredBackup {
         let FetchedBackup { manifest, shown, summary, .. } = &fetched;
         let origin = BackupOrigin::new(exact_name, shown.clone(), summary.clone(), manifest.as_ref(), &self.provenance);
         let backed_up = self.provenance.history_end.as_ref().map_or(0, |end| end.revision);
-        let loss = revision::loss_by(data, &origin, operation.options.keep_leases)
+
+        // The operation keeps using the open file, and reports why it cannot be opened.
+        let opened = input.open(fetched.path.clone()).await.ok();
+        let file = opened.as_ref().map(|opened| &opened.file);
+        let loss = revision::loss_by(data, &origin, file, operation.options.keep_leases)
             .reaching(backed_up)
             .uncounted_if(revision::has_writes_only_in_wal(data));
 

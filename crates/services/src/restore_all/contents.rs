@@ -5,9 +5,10 @@ use quorate_base::error::AppError;
 use quorate_base::job::{JobControl, blocking};
 use quorate_etcd::settings::ListenAddresses;
 use quorate_plan::restore::hazards::{BackupReview, RestoreTarget};
-use quorate_recovery::authentication;
+use quorate_plan::restore::loss::RestoreLoss;
 use quorate_recovery::build::DroppedLeases;
 use quorate_recovery::review::{self, ReviewedBackup, StoredValues};
+use quorate_recovery::{authentication, revision};
 use quorate_snapshot::file;
 use quorate_snapshot::inspect::summary::DatabaseSummary;
 use quorate_snapshot::provenance::Provenance;
@@ -42,6 +43,21 @@ pub(super) async fn review(
     let read = move || StoredValues::read(&file::open(&path).ok()?).ok();
     let values = async { if is_undo { None } else { blocking(read).await.ok()? } };
     Ok(Box::pin(review::review(&backup, values)).await)
+}
+
+/// Returns what this server's data loses by the restore, or `None` for an undo.
+pub(super) async fn loss(
+    state: &ServerState,
+    request: &RestoreRequest,
+    source: &RestoreSource,
+) -> Result<Option<RestoreLoss>, AppError> {
+    let Some(origin) = source.describe() else { return Ok(None) };
+    let data = state.context.data.clone();
+    let path = source.backup.path.clone();
+    let keeps_leases = request.keep_leases;
+
+    let compare = move || revision::loss_by(&data, &origin, file::open(&path).ok().as_ref(), keeps_leases);
+    Ok(Some(blocking(compare).await?))
 }
 
 /// Returns whether authentication is enabled on this server, or `None` if that cannot be determined.

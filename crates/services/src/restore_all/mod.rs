@@ -248,10 +248,7 @@ async fn draft_plan(
         sharing.as_ref().map(|_| "the other servers will load the restored data from the shared database".to_owned());
     let for_watchers = (state.context.config.revision_bump() == Some(0)).then(|| RESTART_WATCHERS_WARNING.to_owned());
 
-    let data = state.context.data.clone();
-    let origin = source.describe();
-    let keeps_leases = request.keep_leases;
-    let loss = blocking(move || origin.map(|origin| revision::loss_by(&data, &origin, keeps_leases))).await?;
+    let loss = contents::loss(state, request, source).await?;
 
     Ok(RestorePlan {
         // Without a quorum, another member may have writes that this member has never applied.
@@ -307,7 +304,9 @@ async fn dry_run(
         let is_current =
             !request.without_quorum && Box::pin(moments::flush(&state.snapshots)).await == ArchiveFreshness::Current;
         let locator = search::locator(state, request)?;
-        plan.discards = backup_plan::discarded_changes(locator, &source.provenance, |_| is_current).await;
+        let is_continued = plan.loss.is_some_and(|loss| loss.after_revision.is_some());
+        plan.discards =
+            backup_plan::discarded_changes(locator, &source.provenance, |_| is_current && is_continued).await;
     }
 
     let bump = revision_bump(state, source.backup.manifest.as_ref()).await?;
