@@ -123,7 +123,7 @@ impl RecoveryOperation<'_> {
         Ok(blocking(move || DroppedLeases::find(&snapshot.file, &control)).await??)
     }
 
-    /// Describes a reset without reading the database, because etcd may be writing to it.
+    /// Describes a reset without reading the keys, because etcd may be writing to it.
     fn outline_reset(&self) -> Result<RecoveryReport, AppError> {
         let before = crate::record_in_use::load(self.data)?;
         if !self.options.leaves_stalled_restore {

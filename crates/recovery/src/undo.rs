@@ -50,7 +50,7 @@ impl RecoveryOperation<'_> {
         paths.staged.clone_from(&aside.path);
         paths.work = data.restore();
 
-        let before = quorate_etcd::cluster::record_file::load(data)?;
+        let before = crate::record_in_use::load(data)?;
         let epoch = before.as_ref().map_or(1, |cluster| cluster.epoch + 1);
         let labelled = retired::read_record(&held.dir)?;
         let member = held.member()?;

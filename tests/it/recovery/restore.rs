@@ -7,9 +7,10 @@ use quorate_base::error::ErrorCode;
 use super::gaps::crash;
 use super::{cluster_record, json, restore, restored, three_servers, value};
 use crate::archive::{archiving, flush, put, start_archiving, wait_restorable};
-use crate::datastore::shared::start_two;
+use crate::datastore::shared::{TOKEN, server, start_all, start_two};
 use crate::kit::database::{Database, Kind};
 use crate::kit::external::ExternalCluster;
+use crate::kit::s3::Store;
 use crate::kit::{Etcd, Node, copy_dir, delete_dir, eventually};
 use crate::restore::coordinated::leave_undecided;
 use crate::restore::save;
@@ -351,6 +352,60 @@ fn copy_with_an_outdated_cluster_id_is_not_replaced_by_its_own_backups() {
     eventually("the reset's timeline record", || second.has_event("timeline-recorded").then_some(()));
     assert!(second.status_json()["snapshots"]["other_timelines"].is_null());
     second.stop();
+}
+
+/// The database fails before the backups have a record of the undo, so the undone cluster's backups seem newer.
+#[test]
+fn copy_that_has_followed_an_undo_is_not_replaced_by_the_undone_backups() {
+    for is_record_outdated in [true, false] {
+        let Some(database) = Database::start(Kind::Postgres) else { return };
+        let store = Store::start();
+        let mut nodes = ["n1", "n2"].map(|name| server(&database, name, &format!("{TOKEN}{}", store.config())));
+        start_all(&mut nodes);
+        let [mut first, mut second] = nodes;
+        wait_restorable(&first);
+        wait_restorable(&second);
+        let good = put(&first, "key", "good").to_string();
+        put(&second, "key", "bad");
+        eventually("both servers in the member list", || (first.members()?.len() == 2).then_some(()));
+
+        let original = cluster_record(&second)["cluster_id"].clone();
+        let wait_for_record = |node: &Node, is_original: bool| {
+            let has_followed = || (cluster_record(node)["cluster_id"] == original) == is_original;
+            eventually("the cluster ID in n2's record", || has_followed().then_some(()));
+        };
+
+        flush(&first);
+        first.stop();
+        restored(&first, &["--to", &good], "offline");
+        first.start_ready();
+        wait_for_record(&second, false);
+        put(&second, "key", "undone");
+        wait_restorable(&second);
+        second.quorate(&["backup"]).succeeds();
+        first.stop();
+        second.stop();
+        let outdated = cluster_record(&second);
+
+        second = second.env("QUORATE_TEST_SURVEY_DELAY_MS", "3600000");
+        second.start_serving();
+        restored(&first, &["--undo"], "offline-undo");
+        wait_for_record(&second, true);
+        put(&second, "key", "not archived");
+        crash(&mut second);
+        database.execute("postgres", "DROP DATABASE cluster WITH (FORCE)");
+        if is_record_outdated {
+            std::fs::write(second.server_dir().join("cluster.json"), outdated.to_string()).unwrap();
+        }
+
+        let result = restored(&second, &[], "reset");
+        assert!(!result["notes"].to_string().contains("newer data"), "{result:#}");
+
+        second = second.env("QUORATE_TEST_SURVEY_DELAY_MS", "0");
+        second.start_ready();
+        assert_eq!(value(&second, "key"), "not archived");
+        second.stop();
+    }
 }
 
 /// After a restore without a bump, the newer copy has the lower revision.

@@ -9,6 +9,7 @@
 //!
 //! [`method`] comes before all of this, and chooses what `quorate restore` does. [`survivors`] then keeps it from
 //! choosing a backup over the data of another server, and [`late_writes`] from splitting a cluster that is serving.
+//! [`undone`] keeps the backups of an undone restore from counting as newer data.
 //! [`hazards`] derives the warnings about the chosen backup, each of which is a [`note`] with a kind.
 
 pub mod hazards;
@@ -21,6 +22,7 @@ pub mod method;
 pub mod note;
 mod retired;
 pub mod survivors;
+pub mod undone;
 
 use quorate_base::error::diagnostic;
 use quorate_base::version::EtcdVersion;

@@ -10,12 +10,15 @@ use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::catalog::describe::exact_name;
 use quorate_snapshot::store::locate::SnapshotLocator;
 
+use crate::offline::undo_evidence::UndoEvidence;
+
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns a warning if the backups have, or may have, newer data than `revision`. `locator` must have been created
-/// before the reset, which gives the server a new identity.
+/// Returns a warning if the backups have, or may have, newer data than `revision`. `locator` and `undo` must be
+/// from before the reset, which gives the server a new identity.
 pub(super) async fn newer_backup_note(
     locator: &SnapshotLocator,
+    undo: &UndoEvidence,
     revision: i64,
     invocation: &CliInvocation,
     is_dry_run: bool,
@@ -38,6 +41,15 @@ pub(super) async fn newer_backup_note(
 
     let name = exact_name(&newest);
     let when = if is_dry_run { "instead" } else { "before clients write" };
+    if undo.is_undone(&catalog, &newest.point.timeline, revision) {
+        return Some(format!(
+            "the backups end with {name} at {}, in a cluster that this server has left since, for example by an undo. \
+             If you need that state rather than this server's data, restore it {when}: {}",
+            zoned_second(newest.time_ms),
+            invocation.restore(&name)
+        ));
+    }
+
     let remedy = format!("restore that state {when}: {}", invocation.restore(&name));
     Some(format!(
         "the backups have newer data than this server. Its data ends at revision {revision}, but they end with {name} \

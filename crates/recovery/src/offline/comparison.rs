@@ -12,7 +12,6 @@ use quorate_plan::archive::resolve::ArchivePoint;
 use quorate_plan::command::advise;
 use quorate_plan::history::choose::HistoryChoice;
 use quorate_plan::history::shortfall::BackupShortfall;
-use quorate_plan::restore::RetiredReason;
 use quorate_plan::restore::method::{DatabaseStanding, LocalData, RestoreSituation, ServerActivity};
 use quorate_snapshot::catalog::describe::exact_name;
 use quorate_snapshot::catalog::{Catalog, served};
@@ -20,7 +19,8 @@ use quorate_snapshot::verify::VerifyError;
 
 use crate::isolated_etcd::IsolatedProgram;
 use crate::known_backups::StoreTimeout;
-use crate::{build, export, known_backups, retired};
+use crate::offline::undo_evidence::UndoEvidence;
+use crate::{build, export, known_backups};
 
 /// How long the stores may take, if the server can also be recovered from its own data.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(30);
@@ -162,15 +162,12 @@ pub(super) async fn compare_with_backups(
     }
 
     // After an undo, the backups of the undone cluster are newer, but the operator has left them behind on purpose.
-    let undo = found.previous.as_ref().filter(|old| old.reason == Some(RetiredReason::Undo));
-    let undone = undo.and_then(|_| retired::read_record(&retired::find(data, None).ok()??.1.dir).ok()?);
-    let is_undone = |cluster_id: &str| {
-        cluster_id != found.cluster_id && undone.as_ref().is_some_and(|record| record.cluster_id == cluster_id)
-    };
+    let undo = UndoEvidence::load(config);
+    let is_undone = |successor| undo.is_undone(catalog, successor, found.revision);
     let newer = catalog.newer_than_own(found.revision);
-    found.situation.has_newer_backup = newer.is_some_and(|newer| !is_undone(&newer.point.timeline.cluster_id));
+    found.situation.has_newer_backup = newer.as_ref().is_some_and(|newer| !is_undone(&newer.point.timeline));
 
-    if let Some((timeline, history)) = own.as_ref().filter(|(_, history)| !is_undone(&history.head.cluster_id)) {
+    if let Some((timeline, history)) = own.as_ref().filter(|(_, history)| !is_undone(&history.head)) {
         found.own_shortfall = shortfall(found.revision).or(found.own_shortfall.take());
         // After a rollback that this server has missed, a lower revision is the newer state.
         let is_discarded =

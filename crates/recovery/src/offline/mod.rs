@@ -16,6 +16,7 @@ mod kine_import;
 mod newest;
 mod peers;
 mod stalled;
+mod undo_evidence;
 
 pub use assess::{assess, is_restore_unfinished};
 pub use comparison::{describe_newest, obstacle_on_new_machine};
@@ -52,6 +53,7 @@ use crate::offline::backups::newer_backup_note;
 use crate::offline::input::RestoredBackup;
 use crate::offline::kine_import::KineImport;
 use crate::offline::peers::PeerCheck;
+use crate::offline::undo_evidence::UndoEvidence;
 use crate::operation::RecoveryOperation;
 use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess, StagedBackup};
 use crate::report::{ProgressReporter, RecoveryReport};
@@ -231,6 +233,7 @@ async fn recover_this_server(
     let source_datastore = binary::datastore(config, data);
     let needed_etcd = needed_etcd(config, data, &program);
     let own_backups = known_backups::locator(config, data);
+    let undo = UndoEvidence::load(config);
     let was_recovered = unserved::load(data).is_some();
     let mut operation = RecoveryOperation {
         input: SnapshotInput::default(),
@@ -302,8 +305,8 @@ async fn recover_this_server(
     if kind == OperationKind::Reset {
         // The backups have no timeline for recovered data that has never been served, so they cannot be compared.
         if let Some((kept, _)) = report.revision.filter(|_| !was_recovered) {
-            let note = Box::pin(newer_backup_note(&own_backups, kept, &config.invocation, options.dry_run)).await;
-            report.prepend_notes(note);
+            let note = newer_backup_note(&own_backups, &undo, kept, &config.invocation, options.dry_run);
+            report.prepend_notes(Box::pin(note).await);
         }
         // The other members may have applied writes that this member never received.
         if report.members_before > 1 {
