@@ -3,70 +3,90 @@
 //! The backups only get a record of an undo once a server is serving again and reaches them. Until then, the undone
 //! cluster's backups must not replace the data, which may have later writes.
 
-use std::time::SystemTime;
+use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
 
+use crate::archive::name::Timeline;
+use crate::archive::resolve::ArchivePoint;
+use crate::history::facts::BackupFacts;
+use crate::history::graph::TimelineGraph;
+use crate::history::record::TimelineRecord;
 use crate::revision::clock_revision;
 
-/// A server's data, and a cluster that has replaced that data's cluster according to the backups.
-#[derive(Clone, Copy, Debug)]
-pub struct SuccessorFacts {
-    pub own_revision: i64,
-    /// The highest revision in the successor's backups.
-    pub successor_revision: i64,
-    pub successor_began: SystemTime,
-    /// True if the server's record lists the successor as one of its earlier clusters.
-    pub has_left_successor: bool,
-    /// True if the data is a copy of a shared database, which also follows an undo on another server.
+/// The facts on a server's disk that show whether it has returned to its cluster from a later cluster.
+#[derive(Clone, Debug, Default)]
+pub struct UndoEvidence {
+    /// The ID of the cluster whose data an undo has replaced, if that was the last operation on this server.
+    pub undone_here: Option<String>,
+    /// The IDs of the clusters that the server has been in before.
+    pub earlier_ids: BTreeSet<String>,
+    /// True if the data is a copy of a shared database, which follows an undo on another server.
     pub is_shared: bool,
-    /// The value of `cluster-reset-bump-revision`, if it is set.
-    pub configured_bump: Option<u64>,
 }
 
-impl SuccessorFacts {
+impl UndoEvidence {
+    /// Checks whether the server's data, which ends at `own`, has been brought back after `successor` replaced it.
     #[must_use]
-    pub fn is_undone(&self) -> bool {
-        // On a shared database, each restore and undo bumps the revision, so the higher revision is the later state.
-        // That also holds for a server that was down during the restore, or has missed an undo of the undo.
-        let is_bumped = match self.configured_bump {
-            Some(by) => by > 0,
-            None => self.own_revision >= clock_revision(self.successor_began),
+    pub fn is_undone(&self, facts: &BackupFacts, own: &ArchivePoint, successor: &Timeline) -> bool {
+        if successor.cluster_id == own.timeline.cluster_id {
+            return false;
+        }
+        if self.undone_here.as_ref() == Some(&successor.cluster_id) {
+            return true;
+        }
+
+        let graph = TimelineGraph::new(facts);
+        let theirs = graph.summary(successor);
+        let last_claim_ms = |timeline: &Timeline| {
+            let is_claim = |one: &&TimelineRecord| !one.replaces.is_empty() || !one.outlived.is_empty();
+            let records = facts.records.iter().map(|known| &known.record).filter(|one| one.timeline == *timeline);
+            records.filter(is_claim).map(|one| one.time_ms).max().unwrap_or(0)
         };
-        if self.is_shared && is_bumped { self.own_revision > self.successor_revision } else { self.has_left_successor }
+
+        // An undo bumps the revision from the clock, so it also shows on a copy that was down during the restore.
+        let claimed = UNIX_EPOCH + Duration::from_millis(last_claim_ms(successor).max(theirs.first_ms));
+        if self.is_shared && theirs.has_backups && own.revision >= clock_revision(claimed) {
+            return own.revision > theirs.last_revision;
+        }
+
+        // If the successor is the older cluster, or has outlived a recorded undo, it is this server that missed an undo.
+        let last_own_ms = last_claim_ms(&own.timeline).max(graph.summary(&own.timeline).first_ms);
+        self.earlier_ids.contains(&successor.cluster_id) && last_own_ms < theirs.first_ms
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, UNIX_EPOCH};
-
     use super::*;
+    use crate::history::fixtures::{Folder, point, timeline};
+    use crate::history::record::RecordReason::{Continued, Restored};
 
     #[test]
     fn successor_is_undone_if_the_server_has_left_it_or_was_bumped_past_it() {
-        let successor_began = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
-        let bumped = clock_revision(successor_began);
+        const RESTORED: u64 = 1_800_000_000;
+        let bumped = clock_revision(UNIX_EPOCH + Duration::from_secs(RESTORED));
+        let unsaved = || Folder::default().snapshot("a", 10, 1).record("b", Restored, RESTORED, &[("a", 10)]);
+        let restored = || unsaved().snapshot("b", bumped, RESTORED + 1);
+        let undone = || restored().record("a", Continued, RESTORED + 2, &[("b", bumped)]);
+        let redone = || undone().record("b", Continued, RESTORED + 60, &[("a", 10)]);
 
-        for (what, is_shared, configured_bump, own_revision, successor_revision, has_left_successor, expected) in [
-            ("a member that missed a restore", false, None, 50, bumped, false, false),
-            ("a member that missed a reset", false, Some(100), 50, 40, false, false),
-            ("a member after an undo without a bump", false, None, 50, bumped, true, true),
-            ("a copy that missed a restore", true, None, 50, bumped, false, false),
-            ("a copy that missed a restore without a bump", true, None, bumped - 1, 40, false, false),
-            ("a copy that only saw the undo", true, None, bumped + 9, bumped, false, true),
-            ("a copy that only saw an undo with a set bump", true, Some(100), 250, 150, false, true),
-            ("a copy that missed an undo of the undo", true, None, bumped + 9, bumped + 99, true, false),
-            ("a copy after an undo without a bump", true, Some(0), 50, 60, true, true),
-            ("a copy that missed a restore with bumps turned off", true, Some(0), 50, 40, false, false),
+        let member = UndoEvidence::default();
+        let copy = UndoEvidence { is_shared: true, ..member.clone() };
+        let returned = UndoEvidence { earlier_ids: ["a".into(), "b".into()].into(), ..copy.clone() };
+        let undoer = UndoEvidence { undone_here: Some("b".into()), ..member.clone() };
+
+        for (what, evidence, folder, own, successor, expected) in [
+            ("a member that missed the restore", &member, restored(), point("a", bumped + 9), "b", false),
+            ("the server of the undo", &undoer, redone(), point("a", 10), "b", true),
+            ("a copy that missed the restore", &copy, restored(), point("a", 10), "b", false),
+            ("a restore without a bump", &copy, unsaved().snapshot("b", 5, RESTORED), point("a", 10), "b", false),
+            ("a successor without backups", &copy, unsaved(), point("a", bumped + 9), "b", false),
+            ("a copy that only saw the undo", &copy, restored(), point("a", bumped + 9), "b", true),
+            ("an undo without a bump", &returned, restored(), point("a", 10), "b", true),
+            ("a copy that missed the undo", &returned, undone(), point("b", bumped + 9), "a", false),
+            ("a copy that missed an undo of the undo", &returned, redone(), point("a", bumped + 9), "b", false),
         ] {
-            let facts = SuccessorFacts {
-                own_revision,
-                successor_revision,
-                successor_began,
-                has_left_successor,
-                is_shared,
-                configured_bump,
-            };
-            assert_eq!(facts.is_undone(), expected, "{what}");
+            assert_eq!(evidence.is_undone(&folder.facts, &own, &timeline(successor)), expected, "{what}");
         }
     }
 }

@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use quorate_plan::command::CliInvocation;
+use quorate_plan::restore::undone::UndoEvidence;
 use quorate_snapshot::archive::describe::zoned_second;
 use quorate_snapshot::catalog::describe::exact_name;
 use quorate_snapshot::store::locate::SnapshotLocator;
 
-use crate::offline::undo_evidence::UndoEvidence;
+use crate::offline::undo_evidence;
 
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,7 +42,7 @@ pub(super) async fn newer_backup_note(
 
     let name = exact_name(&newest);
     let when = if is_dry_run { "instead" } else { "before clients write" };
-    if undo.is_undone(&catalog, &newest.point.timeline, revision) {
+    if undo_evidence::is_undone(undo, &catalog, revision, &newest.point.timeline) {
         return Some(format!(
             "the backups end with {name} at {}, in a cluster that this server has left since, for example by an undo. \
              If you need that state rather than this server's data, restore it {when}: {}",

@@ -19,7 +19,7 @@ use quorate_snapshot::verify::VerifyError;
 
 use crate::isolated_etcd::IsolatedProgram;
 use crate::known_backups::StoreTimeout;
-use crate::offline::undo_evidence::UndoEvidence;
+use crate::offline::undo_evidence;
 use crate::{build, export, known_backups};
 
 /// How long the stores may take, if the server can also be recovered from its own data.
@@ -162,8 +162,8 @@ pub(super) async fn compare_with_backups(
     }
 
     // After an undo, the backups of the undone cluster are newer, but the operator has left them behind on purpose.
-    let undo = UndoEvidence::load(config);
-    let is_undone = |successor| undo.is_undone(catalog, successor, found.revision);
+    let undo = undo_evidence::load(data);
+    let is_undone = |successor| undo_evidence::is_undone(&undo, catalog, found.revision, successor);
     let newer = catalog.newer_than_own(found.revision);
     found.situation.has_newer_backup = newer.as_ref().is_some_and(|newer| !is_undone(&newer.point.timeline));
 

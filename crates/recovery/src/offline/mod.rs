@@ -53,7 +53,6 @@ use crate::offline::backups::newer_backup_note;
 use crate::offline::input::RestoredBackup;
 use crate::offline::kine_import::KineImport;
 use crate::offline::peers::PeerCheck;
-use crate::offline::undo_evidence::UndoEvidence;
 use crate::operation::RecoveryOperation;
 use crate::options::{RecoveryAction, RecoveryOptions, RecoveryProcess, StagedBackup};
 use crate::report::{ProgressReporter, RecoveryReport};
@@ -233,7 +232,7 @@ async fn recover_this_server(
     let source_datastore = binary::datastore(config, data);
     let needed_etcd = needed_etcd(config, data, &program);
     let own_backups = known_backups::locator(config, data);
-    let undo = UndoEvidence::load(config);
+    let undo = undo_evidence::load(data);
     let was_recovered = unserved::load(data).is_some();
     let mut operation = RecoveryOperation {
         input: SnapshotInput::default(),
