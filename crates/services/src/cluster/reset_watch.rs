@@ -256,6 +256,11 @@ pub async fn survey_once(service: &ClusterService, has_quorum: bool) -> Incarnat
     survey_with(service, has_quorum, ClusterSurvey::new(&service.context.config)).await
 }
 
+/// Returns the cluster ID from a linearizable read, or `None` if that fails.
+async fn served_cluster_id(context: &ServerContext) -> Option<String> {
+    Some(context.etcd().await.ok()?.head().await.ok()?.cluster_id)
+}
+
 async fn store_rivals(service: &ClusterService, rivals: Vec<String>) {
     let data = service.context.data.clone();
     let store =
@@ -293,6 +298,15 @@ async fn survey_with(service: &ClusterService, has_quorum: bool, mut survey: Clu
         of_unknown.query(data, &[], &unknown, &request, |_| false)
     );
 
+    // A copy of a shared database follows a restore before its record does. The next survey has the new cluster ID.
+    let is_shared = service.context.binary.datastore.is_shared();
+    if is_shared
+        && has_quorum
+        && served_cluster_id(&service.context).await.is_some_and(|served| served != own.cluster_id)
+    {
+        return IncarnationState::Present;
+    }
+
     for url in &callers {
         let answer = survey.answer_at(url).or(of_unknown.answer_at(url));
         if answer.is_none_or(|answer| !answer.has_quorum || answer.cluster_id == own.cluster_id) {
@@ -322,7 +336,6 @@ async fn survey_with(service: &ClusterService, has_quorum: bool, mut survey: Clu
     }
 
     // On a shared database, a restart would not ask the other servers, and the engine itself switches to newer data.
-    let is_shared = service.context.binary.datastore.is_shared();
     if !has_quorum && !is_shared && rejoin::decide(&own, &answers) != RejoinDecision::Start {
         // etcd may have caught up during the survey. The other servers have then seen it apply entries that its WAL
         // lacked before, which must not make the data look like an old copy. The commit index stays as it was, because
