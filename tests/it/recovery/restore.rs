@@ -398,6 +398,7 @@ fn copy_that_has_followed_an_undo_is_not_replaced_by_the_undone_backups() {
             std::fs::write(second.server_dir().join("cluster.json"), outdated.to_string()).unwrap();
         }
 
+        restore(&second, &["--to=latest", "--yes"]).fails(ErrorCode::NewerDataElsewhere, &["--accept-loss"]);
         let result = restored(&second, &[], "reset");
         assert!(!result["notes"].to_string().contains("newer data"), "{result:#}");
 
@@ -405,6 +406,39 @@ fn copy_that_has_followed_an_undo_is_not_replaced_by_the_undone_backups() {
         second.start_ready();
         assert_eq!(value(&second, "key"), "not archived");
         second.stop();
+    }
+}
+
+/// Each server only records the new cluster ID at its next health check.
+#[test]
+fn servers_that_follow_a_restore_report_no_conflict() {
+    let Some(database) = Database::start(Kind::Postgres) else { return };
+    let mut nodes = ["n1", "n2", "n3"].map(|name| server(&database, name, TOKEN).env("QUORATE_TEST_LIVES_MS", "50"));
+    start_all(&mut nodes);
+    let [mut first, followers @ ..] = nodes;
+    put(&first, "key", "good");
+    let snapshot = save(&first);
+    first.stop();
+
+    for _ in 0..3 {
+        for node in &followers {
+            let knows_other = || {
+                let record = cluster_record(node).to_string();
+                followers.iter().all(|other| record.contains(&other.control_url()))
+            };
+            eventually("the other server in the record", || knows_other().then_some(()));
+        }
+
+        restored(&first, &[&snapshot], "offline");
+        let restored_id = cluster_record(&first)["cluster_id"].clone();
+        for node in &followers {
+            eventually("the new cluster ID", || (cluster_record(node)["cluster_id"] == restored_id).then_some(()));
+        }
+    }
+
+    for mut node in followers {
+        node.stop();
+        assert!(!node.has_code(ErrorCode::ClusterConflict));
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
+use crate::archive::clock::CLOCK_TOLERANCE_MS;
 use crate::archive::name::Timeline;
 use crate::archive::resolve::ArchivePoint;
 use crate::history::facts::BackupFacts;
@@ -22,6 +23,8 @@ pub struct UndoEvidence {
     pub earlier_ids: BTreeSet<String>,
     /// True if the data is a copy of a shared database, which follows an undo on another server.
     pub is_shared: bool,
+    /// When that copy was last written, in Unix milliseconds.
+    pub copy_written_ms: Option<u64>,
 }
 
 impl UndoEvidence {
@@ -49,7 +52,11 @@ impl UndoEvidence {
             return own.revision > theirs.last_revision;
         }
 
-        // If the successor is the older cluster, or has outlived a recorded undo, it is this server that missed an undo.
+        // This server has missed an undo if the successor has served since the copy's last write, is the older cluster,
+        // or has outlived a recorded undo.
+        if self.copy_written_ms.is_some_and(|written| written.saturating_add(CLOCK_TOLERANCE_MS) < theirs.last_ms) {
+            return false;
+        }
         let last_own_ms = last_claim_ms(&own.timeline).max(graph.summary(&own.timeline).first_ms);
         self.earlier_ids.contains(&successor.cluster_id) && last_own_ms < theirs.first_ms
     }
@@ -73,6 +80,8 @@ mod tests {
         let member = UndoEvidence::default();
         let copy = UndoEvidence { is_shared: true, ..member.clone() };
         let returned = UndoEvidence { earlier_ids: ["a".into(), "b".into()].into(), ..copy.clone() };
+        let stopped = UndoEvidence { copy_written_ms: Some((RESTORED + 2) * 1000), ..returned.clone() };
+        let resumed = restored().snapshot("b", 20, RESTORED + 60);
         let undoer = UndoEvidence { undone_here: Some("b".into()), ..member.clone() };
 
         for (what, evidence, folder, own, successor, expected) in [
@@ -83,6 +92,8 @@ mod tests {
             ("a successor without backups", &copy, unsaved(), point("a", bumped + 9), "b", false),
             ("a copy that only saw the undo", &copy, restored(), point("a", bumped + 9), "b", true),
             ("an undo without a bump", &returned, restored(), point("a", 10), "b", true),
+            ("a copy that was written last", &stopped, restored(), point("a", 10), "b", true),
+            ("a successor that has served since", &stopped, resumed, point("a", 10), "b", false),
             ("a copy that missed the undo", &returned, undone(), point("b", bumped + 9), "a", false),
             ("a copy that missed an undo of the undo", &returned, redone(), point("a", bumped + 9), "b", false),
         ] {

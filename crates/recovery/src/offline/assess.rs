@@ -37,6 +37,7 @@ use crate::offline::comparison::{
 };
 use crate::offline::peers::{ELECTION_TIMEOUT, PeerCheck};
 use crate::offline::stalled;
+use crate::offline::undo_evidence;
 use crate::vote::VoteRecord;
 use crate::{first_start, retired, revision, shared_database};
 
@@ -149,7 +150,8 @@ async fn assess_server(config: &Config, request: &AssessRequest) -> Result<Recov
 
                 // An operator who has chosen an earlier state of the bucket expects this server's data to be newer.
                 if request.needs_comparison && !is_external && !config.snapshot.s3.is_past_view() {
-                    found.newer_own_data = newer_own_data(data, &found)?;
+                    let is_undone = undo_evidence::has_left_newest(data, &catalog, found.revision);
+                    found.newer_own_data = newer_own_data(data, &found, is_undone)?;
                     if found.newer_own_data.is_none() && config.snapshot.s3.is_asked {
                         found.newer_own_data = Box::pin(newer_local_backup(config, &catalog, &mut found)).await;
                     }

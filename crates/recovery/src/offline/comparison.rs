@@ -178,8 +178,13 @@ pub(super) async fn compare_with_backups(
     }
 }
 
-/// Returns the reason not to restore the newest backup, if this server's intact data is newer.
-pub(super) fn newer_own_data(data: &DataDir, found: &RecoveryAssessment) -> Result<Option<ErrorReport>, AppError> {
+/// Returns the reason not to restore the newest backup, if this server's intact data is newer. `is_undone` is
+/// true if that backup is from a cluster that an undo has left.
+pub(super) fn newer_own_data(
+    data: &DataDir,
+    found: &RecoveryAssessment,
+    is_undone: bool,
+) -> Result<Option<ErrorReport>, AppError> {
     let has_data = matches!(found.situation.database, Some(DatabaseStanding::Current | DatabaseStanding::Diverged));
     if has_data && found.newest.is_some() && found.situation.activity != ServerActivity::Serving {
         return Ok(Some(ErrorReport::of(&DatabaseHasData)));
@@ -190,7 +195,8 @@ pub(super) fn newer_own_data(data: &DataDir, found: &RecoveryAssessment) -> Resu
         // Clients cannot have written to restored data before the server has started with it.
         let is_unserved = served::load(data).is_restore_unrecorded(&found.cluster_id) && data.reset_flag().exists();
         let lives = crate::record_in_use::load(data)?.unwrap_or_default().lives;
-        !is_unserved && lives.iter().any(|life| life.cluster_id == found.newest_cluster_id)
+        let is_earlier = lives.iter().any(|life| life.cluster_id == found.newest_cluster_id);
+        !is_unserved && (is_earlier || is_undone)
     };
     let RestoreSituation { data, has_newer_backup, activity, .. } = found.situation;
     let refusal = OwnDataIsNewer { revision: found.revision, is_serving: activity == ServerActivity::Serving };

@@ -194,8 +194,8 @@ impl RestoreOrder<'_> {
         now.newest_cluster_id = planned.newest_cluster_id;
         now.newest_revision = planned.newest_revision;
         now.situation.has_newer_backup = planned.situation.has_newer_backup;
-        let newer = newer_own_data(&self.config.data(), &now)?.filter(|_| !self.config.snapshot.s3.is_past_view());
-        newer.map_or(Ok(()), |_| Err(NewerBackup.into()))
+        let newer = newer_own_data(&self.config.data(), &now, false)?;
+        if newer.is_some() && !self.config.snapshot.s3.is_past_view() { Err(NewerBackup.into()) } else { Ok(()) }
     }
 
     /// Advises restoring the end of the timeline that the last restore has replaced.
