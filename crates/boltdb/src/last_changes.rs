@@ -23,6 +23,15 @@ struct LastChange {
     value: Option<u64>,
 }
 
+/// How a database's history is related to a backup's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HistoryMatch {
+    Same,
+    /// The remaining changes match, but the database no longer has the backup's last revision.
+    Compacted,
+    Different,
+}
+
 /// The last change of each key that has changed in the revisions up to some revision.
 #[derive(Clone, Debug)]
 pub struct LastChanges {
@@ -70,14 +79,26 @@ impl LastChanges {
         revision <= *self.revisions.end()
     }
 
-    /// Checks whether `backup`, which ends at the compared revision, has all of these changes. The backup may have
-    /// more, because a compaction of this database removes the values that have been replaced since.
+    /// Compares these changes with `backup`, which ends at the compared revision. The backup may have more, because a
+    /// compaction of this database removes the values that have been replaced since.
     #[must_use]
-    pub fn are_in(&self, backup: &Self) -> bool {
-        self.by_key.iter().all(|(key, change)| match backup.by_key.get(key) {
+    pub fn compare(&self, backup: &Self) -> HistoryMatch {
+        let is_backed_up = |(key, change): (&u64, &LastChange)| match backup.by_key.get(key) {
             Some(backed_up) => backed_up == change,
             None => change.value.is_none() && change.revision <= backup.compacted,
-        })
+        };
+
+        if !self.by_key.iter().all(is_backed_up) {
+            HistoryMatch::Different
+        } else if self.newest_revision() < backup.newest_revision() {
+            HistoryMatch::Compacted
+        } else {
+            HistoryMatch::Same
+        }
+    }
+
+    fn newest_revision(&self) -> Option<i64> {
+        self.by_key.values().map(|change| change.revision).max()
     }
 }
 
@@ -92,6 +113,7 @@ impl BucketVisitor for LastChanges {
 mod tests {
     use proptest::prelude::*;
 
+    use super::HistoryMatch::{Compacted, Different, Same};
     use super::*;
     use crate::keyspace::{KeyRecord, Revision};
 
@@ -124,16 +146,17 @@ mod tests {
         let backup = last_changes(&[(2, "a", Some("1")), (3, "b", Some("1")), (4, "c", Some("1"))], 4, 0);
 
         for (what, writes, expected) in [
-            ("later writes", vec![(2, "a", Some("1")), (4, "c", Some("1")), (5, "a", Some("2"))], true),
-            ("everything compacted", vec![(9, "a", Some("2"))], true),
-            ("another value", vec![(4, "c", Some("2"))], false),
-            ("another key", vec![(4, "d", Some("1"))], false),
-            ("another revision", vec![(3, "c", Some("1"))], false),
-            ("an earlier difference", vec![(3, "d", Some("1")), (4, "c", Some("1"))], false),
-            ("a deletion of a key in the backup", vec![(4, "a", None)], false),
-            ("a deletion of an older key", vec![(4, "old", None)], false),
+            ("later writes", vec![(2, "a", Some("1")), (4, "c", Some("1")), (5, "a", Some("2"))], Same),
+            ("everything compacted", vec![(9, "a", Some("2"))], Compacted),
+            ("the last revision compacted", vec![(3, "b", Some("1")), (9, "c", Some("2"))], Compacted),
+            ("another value", vec![(4, "c", Some("2"))], Different),
+            ("another key", vec![(4, "d", Some("1"))], Different),
+            ("another revision", vec![(3, "c", Some("1"))], Different),
+            ("an earlier difference", vec![(3, "d", Some("1")), (4, "c", Some("1"))], Different),
+            ("a deletion of a key in the backup", vec![(4, "a", None)], Different),
+            ("a deletion of an older key", vec![(4, "old", None)], Different),
         ] {
-            assert_eq!(last_changes(&writes, 4, 0).are_in(&backup), expected, "{what}");
+            assert_eq!(last_changes(&writes, 4, 0).compare(&backup), expected, "{what}");
         }
     }
 
@@ -153,7 +176,8 @@ mod tests {
 
             let backup = last_changes(&compact(&writes, backup_compacted), saved, backup_compacted);
             let data = last_changes(&compact(&writes, data_compacted), saved, data_compacted);
-            prop_assert!(data.are_in(&backup));
+            let found = data.compare(&backup);
+            prop_assert!(found == Same || (found == Compacted && data_compacted > backup_compacted));
         }
     }
 }

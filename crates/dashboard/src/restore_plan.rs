@@ -200,7 +200,10 @@ impl RestoreConfirmation<'_> {
             None if self.is_moment() => "this moment".to_owned(),
             None => "this snapshot".to_owned(),
         };
-        match revisions_since(self.plan.loss.map_or(self.point.revision, |loss| loss.after_revision), status) {
+
+        let is_minimum = self.plan.loss.is_some_and(|loss| loss.is_minimum);
+        let start = self.plan.loss.map_or(self.point.revision, |loss| loss.after_revision);
+        match if is_minimum { None } else { revisions_since(start, status) } {
             Some(0) => format!("Nothing has been written since {since}. Any new writes will be lost."),
             Some(1) => format!("All writes since {since} will be lost: 1 revision."),
             Some(lost) => {

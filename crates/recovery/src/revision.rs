@@ -6,7 +6,7 @@ use quorate_base::error::AppError;
 use quorate_boltdb::database::BoltDatabase;
 use quorate_boltdb::edit::{BoltEditor, EditError};
 use quorate_boltdb::keyspace;
-use quorate_boltdb::last_changes::LastChanges;
+use quorate_boltdb::last_changes::{HistoryMatch, LastChanges};
 use quorate_etcd::data_state::{entries_after_index, writes_after_index};
 use quorate_plan::restore::loss::RestoreLoss;
 use quorate_snapshot::file::SnapshotFile;
@@ -41,17 +41,17 @@ pub fn loss_by(data: &DataDir, origin: &BackupOrigin, file: Option<&SnapshotFile
     let (Some(revision), Some(_)) = (loss.after_revision, loss.revisions) else { return loss };
 
     // A clone has the same timeline, and so does a cluster whose rollback has not been noticed.
-    if file.is_some_and(|file| continues(data, file, revision)) {
-        loss
-    } else {
-        RestoreLoss { after_revision: None, revisions: None, ..loss }
+    match file.and_then(|file| compare_histories(data, file, revision)) {
+        // Unlike a snapshot, the archive has been compared with the data while it was being recorded.
+        Some(HistoryMatch::Compacted) if origin.moment.is_none() => loss.as_minimum(),
+        Some(HistoryMatch::Same | HistoryMatch::Compacted) => loss,
+        Some(HistoryMatch::Different) | None => RestoreLoss { after_revision: None, revisions: None, ..loss },
     }
 }
 
-/// Checks whether `backup`, which ends at `revision`, has the last changes that the data in use had by then. Returns
-/// false if either cannot be read.
-fn continues(data: &DataDir, backup: &SnapshotFile, revision: i64) -> bool {
-    let Ok(backed_up) = LastChanges::read(&backup.database, revision) else { return false };
+/// Compares the data in use with `backup`, which ends at `revision`. Returns `None` if either cannot be read.
+fn compare_histories(data: &DataDir, backup: &SnapshotFile, revision: i64) -> Option<HistoryMatch> {
+    let backed_up = LastChanges::read(&backup.database, revision).ok()?;
 
     let read_in_use = || {
         if data.datastore().is_some_and(|found| !found.is_etcd()) {
@@ -59,7 +59,7 @@ fn continues(data: &DataDir, backup: &SnapshotFile, revision: i64) -> bool {
         }
         LastChanges::read(&data.bolt().ok()??, revision).ok()
     };
-    (0..MAX_READ_ATTEMPTS).find_map(|_| read_in_use()).is_some_and(|in_use| in_use.are_in(&backed_up))
+    (0..MAX_READ_ATTEMPTS).find_map(|_| read_in_use()).map(|in_use| in_use.compare(&backed_up))
 }
 
 /// Checks whether the WAL may have client writes that the database file lacks. etcd commits that file in batches, so a

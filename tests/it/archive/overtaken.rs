@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use etcd_client::{Client, CompactionOptions};
 use quorate_base::clock;
 use quorate_base::error::ErrorCode;
 use quorate_plan::archive::clock::CLOCK_TOLERANCE_MS;
@@ -163,5 +164,17 @@ fn plan_counts_no_changes_after_a_snapshot_that_the_data_does_not_continue() {
             assert!(after_shared > Some(0));
             assert_eq!(after_lost, None);
         }
+
+        // The compaction removes every write that differs.
+        node.start_serving();
+        let newest = write(&node, 1, "newest");
+        let compact = async |client: &mut Client| {
+            client.compact(newest, Some(CompactionOptions::new().with_physical())).await.ok()
+        };
+        node.access().ask(compact).unwrap();
+        node.stop();
+
+        let plan = json(&restore(&node, &[&lost, "--dry-run", "-ojson"]));
+        assert!(plan["loss"]["is_minimum"] == true || plan["lost_revisions"].is_null(), "{plan:#}");
     }
 }

@@ -14,6 +14,9 @@ pub struct RestoreLoss {
     pub after_revision: Option<i64>,
     /// The number of later revisions at the time of the plan, if they can be counted.
     pub revisions: Option<u64>,
+    /// True if a compaction has removed the proof that the data continues from the backup, so that more may be lost.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_minimum: bool,
     /// True if all leases are deleted, together with their keys.
     pub drops_leases: bool,
 }
@@ -29,13 +32,19 @@ impl RestoreLoss {
     #[must_use]
     pub fn new(after_revision: Option<i64>, current: i64, drops_leases: bool) -> Self {
         let revisions = after_revision.and_then(|then| revisions_between(then, current));
-        Self { after_revision, revisions, drops_leases }
+        Self { after_revision, revisions, is_minimum: false, drops_leases }
     }
 
     /// Drops the count if `is_partial` is true, because there may be more writes than the counted data has.
     #[must_use]
     pub fn uncounted_if(self, is_partial: bool) -> Self {
         if is_partial { Self { revisions: None, ..self } } else { self }
+    }
+
+    /// Turns the count into a lower bound. A bound of zero is dropped, because it does not mean that nothing is lost.
+    #[must_use]
+    pub fn as_minimum(self) -> Self {
+        Self { is_minimum: true, ..self }.uncounted_if(self.revisions == Some(0))
     }
 
     /// Drops the count if it ends before `revision`, which the cluster is known to have reached.
@@ -49,12 +58,15 @@ impl RestoreLoss {
     #[must_use]
     pub fn ends_by(self, revision: i64) -> bool {
         let reached = self.after_revision.and_then(|then| revisions_between(then, revision));
-        self.revisions.is_some() && self.revisions <= reached
+        self.revisions.is_some() && !self.is_minimum && self.revisions <= reached
     }
 }
 
 impl fmt::Display for RestoreLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_minimum && self.revisions.is_some() {
+            f.write_str("at least ")?;
+        }
         match self.revisions {
             Some(0) => f.write_str("no changes to keys"),
             Some(1) => f.write_str("1 later revision"),
@@ -98,6 +110,14 @@ mod tests {
         assert_eq!([0, 7, 8, 9].map(|revision| loss.ends_by(revision)), [false, false, true, true]);
         assert!(!loss.uncounted_if(true).ends_by(9));
         assert!(!RestoreLoss::new(None, 8, true).ends_by(9));
+    }
+
+    #[test]
+    fn minimum_has_no_end_and_is_never_zero() {
+        let loss = RestoreLoss::new(Some(5), 8, false).as_minimum();
+        assert_eq!(loss.to_string(), "at least 3 later revisions");
+        assert!(!loss.ends_by(9));
+        assert_eq!(RestoreLoss::new(Some(5), 5, false).as_minimum().revisions, None);
     }
 
     #[test]

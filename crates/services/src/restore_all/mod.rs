@@ -304,7 +304,7 @@ async fn dry_run(
         let is_current =
             !request.without_quorum && Box::pin(moments::flush(&state.snapshots)).await == ArchiveFreshness::Current;
         let locator = search::locator(state, request)?;
-        let is_continued = plan.loss.is_some_and(|loss| loss.after_revision.is_some());
+        let is_continued = plan.loss.is_some_and(|loss| loss.after_revision.is_some() && !loss.is_minimum);
         plan.discards =
             backup_plan::discarded_changes(locator, &source.provenance, |_| is_current && is_continued).await;
     }
