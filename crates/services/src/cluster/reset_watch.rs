@@ -20,7 +20,7 @@ use quorate_etcd::cluster::record_file;
 use quorate_plan::cluster_record::ClusterRecord;
 use quorate_plan::membership::ListedMember;
 use quorate_plan::rejoin;
-use quorate_plan::rejoin::{DivergedCluster, LocalMemberState, RejoinDecision, SurveyRequest};
+use quorate_plan::rejoin::{DivergedCluster, LocalMemberState, RejoinDecision, SurveyAnswer, SurveyRequest};
 use quorate_recovery::survey;
 use quorate_recovery::survey::ClusterSurvey;
 use tokio::sync::watch;
@@ -298,18 +298,15 @@ async fn survey_with(service: &ClusterService, has_quorum: bool, mut survey: Clu
         of_unknown.query(data, &[], &unknown, &request, |_| false)
     );
 
-    // A copy of a shared database follows a restore before its record does. The next survey has the new cluster ID.
+    // A copy of a shared database follows a restore before its record does.
     let is_shared = service.context.binary.datastore.is_shared();
-    if is_shared
-        && has_quorum
-        && served_cluster_id(&service.context).await.is_some_and(|served| served != own.cluster_id)
-    {
-        return IncarnationState::Present;
-    }
+    let followed = if is_shared && has_quorum { served_cluster_id(&service.context).await } else { None };
+    let is_followed = |answer: &SurveyAnswer| followed.as_ref() == Some(&answer.cluster_id);
 
     for url in &callers {
         let answer = survey.answer_at(url).or(of_unknown.answer_at(url));
-        if answer.is_none_or(|answer| !answer.has_quorum || answer.cluster_id == own.cluster_id) {
+        if answer.is_none_or(|answer| !answer.has_quorum || answer.cluster_id == own.cluster_id || is_followed(answer))
+        {
             service.callers.remove(url);
         }
     }
@@ -323,7 +320,9 @@ async fn survey_with(service: &ClusterService, has_quorum: bool, mut survey: Clu
 
     // A server that this server does not know is reported, but never makes it give up its data.
     let answers = survey.answers();
-    let mut other = DivergedCluster::of(&own, &[answers.clone(), of_unknown.answers()].concat());
+    let mut all_answers = [answers.clone(), of_unknown.answers()].concat();
+    all_answers.retain(|answer| answer.cluster_id == own.cluster_id || !is_followed(answer));
+    let mut other = DivergedCluster::of(&own, &all_answers);
     other.lacks_quorum &= !has_quorum;
 
     if has_quorum && !other.later.is_empty() {

@@ -157,8 +157,8 @@ struct ConfirmedMembership {
     is_member: bool,
     removal: Option<MemberRemoval>,
     committed: u64,
-    /// The current cluster ID of a shared database, which changes without a restart of this server.
-    shared_cluster_id: Option<String>,
+    /// The current cluster ID. On a shared database, it can have changed since the last health check.
+    cluster_id: String,
 }
 
 /// Checks whether etcd has exited repeatedly and has not become healthy since. A single exit does not count, because
@@ -186,11 +186,9 @@ pub async fn answer(
         let members = etcd.linearizable_member_list().await?;
         let is_member = members.iter().any(|listed| listed.id == request.member_id);
         let removal = if is_member { None } else { removal::read(&mut etcd, member).await? };
-        let committed = etcd.report().await?.raft_applied_index;
-
-        let is_shared = service.context.binary.datastore.is_shared();
-        let shared_cluster_id = if is_shared { Some(etcd.head().await?.cluster_id) } else { None };
-        Ok::<_, AppError>(ConfirmedMembership { is_member, removal, committed, shared_cluster_id })
+        let report = etcd.report().await?;
+        let committed = report.raft_applied_index;
+        Ok::<_, AppError>(ConfirmedMembership { is_member, removal, committed, cluster_id: report.cluster_id })
     };
 
     let listed = match &facts {
@@ -203,7 +201,7 @@ pub async fn answer(
     };
 
     // Prefer etcd's cluster ID, because the record is written shortly after the member first becomes healthy.
-    let current = listed.as_ref().and_then(|listed| listed.shared_cluster_id.clone());
+    let current = listed.as_ref().map(|listed| listed.cluster_id.clone());
     let serves = current.or(facts.map(|facts| facts.cluster_id));
     let serves = serves.unwrap_or_else(|| record.current_cluster_id().to_owned());
     if request.cluster_id != serves
