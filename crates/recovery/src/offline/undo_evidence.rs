@@ -19,7 +19,6 @@ pub(super) fn load(data: &DataDir) -> UndoEvidence {
     UndoEvidence {
         undone_here: undone_cluster_id(data),
         earlier_ids: in_lives.chain(in_lineage).collect(),
-        is_shared,
         copy_written_ms: if is_shared { copy_written_ms(data) } else { None },
     }
 }
