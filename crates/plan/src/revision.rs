@@ -62,8 +62,7 @@ impl RevisionBump {
     }
 }
 
-/// Returns the revision to which a restore at the time `now` bumps by default.
-pub(crate) fn clock_revision(now: SystemTime) -> i64 {
+fn clock_revision(now: SystemTime) -> i64 {
     let elapsed = now.duration_since(UNIX_EPOCH + CLOCK_EPOCH).unwrap_or_default();
     i64::try_from(elapsed.as_micros() / MICROS_PER_REVISION).unwrap_or(i64::MAX).min(MAX_CLOCK_REVISION)
 }

@@ -240,6 +240,15 @@ pub fn sqlite_cluster_id(member: &DirHandle) -> Option<u64> {
     with_log.or(in_file).map(i64::cast_unsigned)
 }
 
+/// Returns when the local copy in `member` was fetched from the shared database, in Unix milliseconds. Returns `None`
+/// if the data has another origin, or if a version before 0.8.0 fetched it.
+#[must_use]
+pub fn sqlite_fetched_ms(member: &DirHandle) -> Option<u64> {
+    let query = format!("SELECT value FROM setting WHERE name = '{}'", store::FETCHED_SETTING);
+    let [in_file, with_log] = read_number(member, &query)?;
+    with_log.or(in_file).map(i64::cast_unsigned)
+}
+
 /// Runs `query` on the SQLite file in `member`, first without and then with its write-ahead log. Either can fail while
 /// a server is writing.
 fn read_number(member: &DirHandle, query: &str) -> Option<[Option<i64>; 2]> {

@@ -4,18 +4,12 @@
 //! cluster's backups must not replace the data, which may have later writes.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, UNIX_EPOCH};
 
 use crate::archive::clock::CLOCK_TOLERANCE_MS;
 use crate::archive::name::Timeline;
-use crate::archive::resolve::ArchivePoint;
 use crate::history::facts::BackupFacts;
 use crate::history::graph::TimelineGraph;
 use crate::history::record::TimelineRecord;
-use crate::revision::clock_revision;
-
-/// How far the clock of the server that ran an undo may be ahead. A higher revision does not come from the clock.
-const MAX_CLOCK_LEAD_MS: u64 = 300_000;
 
 /// The facts on a server's disk that show whether it has returned to its cluster from a later cluster.
 #[derive(Clone, Debug, Default)]
@@ -24,16 +18,15 @@ pub struct UndoEvidence {
     pub undone_here: Option<String>,
     /// The IDs of the clusters that the server has been in before.
     pub earlier_ids: BTreeSet<String>,
-    /// When the data was last written, in Unix milliseconds, if it is a copy of a shared database. Such a copy follows
-    /// an undo on another server.
-    pub copy_written_ms: Option<u64>,
+    /// When the data was fetched from a shared database, in Unix milliseconds. A copy is fetched again after an undo.
+    pub copy_fetched_ms: Option<u64>,
 }
 
 impl UndoEvidence {
-    /// Checks whether the server's data, which ends at `own`, has been brought back after `successor` replaced it.
+    /// Checks whether the server's data, which is on `own`, has been brought back after `successor` replaced it.
     #[must_use]
-    pub fn is_undone(&self, facts: &BackupFacts, own: &ArchivePoint, successor: &Timeline) -> bool {
-        if successor.cluster_id == own.timeline.cluster_id {
+    pub fn is_undone(&self, facts: &BackupFacts, own: &Timeline, successor: &Timeline) -> bool {
+        if successor.cluster_id == own.cluster_id {
             return false;
         }
         if self.undone_here.as_ref() == Some(&successor.cluster_id) {
@@ -42,27 +35,21 @@ impl UndoEvidence {
 
         let graph = TimelineGraph::new(facts);
         let theirs = graph.summary(successor);
-        let written_ms = self.copy_written_ms;
 
-        // An undo bumps the revision from the clock, so it also shows on a copy that was down during the restore.
-        let claimed_ms = claims(facts, successor).map(|one| one.time_ms).fold(theirs.first_ms, u64::max);
-        let is_bumped_since = written_ms.is_some_and(|written_ms| {
-            let latest = revision_at(written_ms.saturating_add(MAX_CLOCK_LEAD_MS));
-            (revision_at(claimed_ms)..=latest).contains(&own.revision)
-        });
-        if is_bumped_since && theirs.has_backups {
-            return own.revision > theirs.last_revision;
+        // The database had this server's cluster again after the successor began, and has kept it unless the successor
+        // has served since. That also shows on a server that was down in between.
+        if let Some(fetched_ms) = self.copy_fetched_ms
+            && fetched_ms > theirs.first_ms
+        {
+            let is_claimed_since = claims(facts, successor).any(|claim| claim.time_ms > fetched_ms);
+            return !is_claimed_since && theirs.last_ms <= fetched_ms.saturating_add(CLOCK_TOLERANCE_MS);
         }
 
-        // This server has missed an undo if the successor has served since the copy's last write, is the older cluster,
-        // or has outlived a recorded undo.
-        let has_served_since = written_ms.is_some_and(|ms| ms.saturating_add(CLOCK_TOLERANCE_MS) < theirs.last_ms);
-        let was_replaced = |claim: &TimelineRecord| {
+        // This server has missed an undo if the successor is the older cluster, or has outlived a recorded undo.
+        let has_replaced = |claim: &TimelineRecord| {
             claim.time_ms >= theirs.first_ms || claim.replaces.iter().any(|end| end.timeline == *successor)
         };
-        let is_revived = has_served_since
-            || graph.summary(&own.timeline).first_ms >= theirs.first_ms
-            || claims(facts, &own.timeline).any(was_replaced);
+        let is_revived = graph.summary(own).first_ms >= theirs.first_ms || claims(facts, own).any(has_replaced);
         self.earlier_ids.contains(&successor.cluster_id) && !is_revived
     }
 }
@@ -73,47 +60,41 @@ fn claims<'a>(facts: &'a BackupFacts, timeline: &'a Timeline) -> impl Iterator<I
     records.filter(move |one| one.timeline == *timeline && (!one.replaces.is_empty() || !one.outlived.is_empty()))
 }
 
-fn revision_at(time_ms: u64) -> i64 {
-    clock_revision(UNIX_EPOCH + Duration::from_millis(time_ms))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::fixtures::{Folder, point, timeline};
+    use crate::history::fixtures::{Folder, timeline};
     use crate::history::record::RecordReason::{Continued, Restored};
 
     #[test]
-    fn successor_is_undone_if_the_server_has_left_it_or_was_bumped_past_it() {
-        const RESTORED: u64 = 1_800_000_000;
-        let bumped = revision_at(RESTORED * 1000);
-        let unsaved = || Folder::default().snapshot("a", 10, 1).record("b", Restored, RESTORED, &[("a", 10)]);
-        let restored = || unsaved().snapshot("b", bumped, RESTORED + 1);
-        let undone = || restored().record("a", Continued, RESTORED + 2, &[("b", bumped)]);
-        let redone = || undone().record("b", Continued, RESTORED + 60, &[("a", 10)]);
+    fn successor_is_undone_if_the_server_has_returned_from_it() {
+        let claimed = || Folder::default().record("b", Restored, 100, &[("a", 10)]);
+        let restored = || claimed().snapshot("a", 10, 1).snapshot("b", 20, 110);
+        let undone = || restored().record("a", Continued, 200, &[("b", 20)]);
+        let redone = || undone().record("b", Continued, 300, &[("a", 10)]);
+        let resumed = restored().snapshot("b", 30, 300);
+        let pruned = claimed().record("a", Continued, 200, &[("b", 20)]);
 
-        let member = UndoEvidence::default();
-        let copy = UndoEvidence { copy_written_ms: Some((RESTORED + 2) * 1000), ..member.clone() };
-        let returned = UndoEvidence { earlier_ids: ["a".into(), "b".into()].into(), ..copy.clone() };
-        let pruned = Folder::default().record("b", Restored, 5, &[("a", 10)]).record("a", Continued, 9, &[("b", 20)]);
-        let resumed = restored().snapshot("b", 20, RESTORED + 60);
-        let undoer = UndoEvidence { undone_here: Some("b".into()), ..member.clone() };
+        let stale = UndoEvidence::default();
+        let undoer = UndoEvidence { undone_here: Some("b".into()), ..stale.clone() };
+        let member = UndoEvidence { earlier_ids: ["a".into(), "b".into()].into(), ..stale.clone() };
+        let fetched = |second: u64| UndoEvidence { copy_fetched_ms: Some(second * 1000), ..stale.clone() };
 
         for (what, evidence, folder, own, successor, expected) in [
-            ("a member that missed the restore", &member, restored(), point("a", bumped + 9), "b", false),
-            ("the server of the undo", &undoer, redone(), point("a", 10), "b", true),
-            ("a copy that missed the restore", &copy, restored(), point("a", 10), "b", false),
-            ("a restore without a bump", &copy, unsaved().snapshot("b", 5, RESTORED), point("a", 10), "b", false),
-            ("a successor without backups", &copy, unsaved(), point("a", bumped + 9), "b", false),
-            ("a copy that only saw the undo", &copy, restored(), point("a", bumped + 9), "b", true),
-            ("an undo without a bump", &returned, restored(), point("a", 10), "b", true),
-            ("a revision that is ahead of the clock", &copy, restored(), point("a", 2 * bumped), "b", false),
-            ("a revived cluster without its first files", &returned, pruned, point("b", 20), "a", false),
-            ("a successor that has served since", &returned, resumed, point("a", 10), "b", false),
-            ("a copy that missed the undo", &returned, undone(), point("b", bumped + 9), "a", false),
-            ("a copy that missed an undo of the undo", &returned, redone(), point("a", bumped + 9), "b", false),
+            ("the server of the undo", &undoer, restored(), "a", "b", true),
+            ("a member that missed the restore", &stale, restored(), "a", "b", false),
+            ("a member that rejoined after the undo", &member, restored(), "a", "b", true),
+            ("a member that missed the undo", &member, undone(), "b", "a", false),
+            ("the same without the first files", &member, pruned, "b", "a", false),
+            ("a member that missed an undo of the undo", &member, redone(), "a", "b", false),
+            ("a copy that missed the restore", &fetched(50), restored(), "a", "b", false),
+            ("a copy that followed the undo", &fetched(200), restored(), "a", "b", true),
+            ("a copy that missed the undo", &fetched(100), undone(), "b", "a", false),
+            ("a copy that missed an undo of the undo", &fetched(200), redone(), "a", "b", false),
+            ("the same without records", &fetched(200), resumed, "a", "b", false),
+            ("a copy that followed an undo of the undo", &fetched(300), undone(), "b", "a", true),
         ] {
-            assert_eq!(evidence.is_undone(&folder.facts, &own, &timeline(successor)), expected, "{what}");
+            assert_eq!(evidence.is_undone(&folder.facts, &timeline(own), &timeline(successor)), expected, "{what}");
         }
     }
 }

@@ -42,7 +42,7 @@ pub(super) async fn newer_backup_note(
 
     let name = exact_name(&newest);
     let when = if is_dry_run { "instead" } else { "before clients write" };
-    if undo_evidence::is_undone(undo, &catalog, revision, &newest.point.timeline) {
+    if undo_evidence::is_undone(undo, &catalog, &newest.point.timeline) {
         return Some(format!(
             "the backups end with {name} at {}, in a cluster that this server has left since, for example by an undo. \
              If you need that state rather than this server's data, restore it {when}: {}",

@@ -163,7 +163,7 @@ pub(super) async fn compare_with_backups(
 
     // After an undo, the backups of the undone cluster are newer, but the operator has left them behind on purpose.
     let undo = undo_evidence::load(data);
-    let is_undone = |successor| undo_evidence::is_undone(&undo, catalog, found.revision, successor);
+    let is_undone = |successor| undo_evidence::is_undone(&undo, catalog, successor);
     let newer = catalog.newer_than_own(found.revision);
     found.situation.has_newer_backup = newer.as_ref().is_some_and(|newer| !is_undone(&newer.point.timeline));
 

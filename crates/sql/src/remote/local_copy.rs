@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use quorate_base::clock;
 use quorate_base::datadir::{DataDir, Datastore, SQLITE_FILE};
 use quorate_base::durable;
 use quorate_base::durable::WriteError;
@@ -302,7 +303,9 @@ async fn fetch(tables: &mut dyn DatabaseTables, cluster: u64, spec: CopySpec<'_>
         InitialMembership::new(&[(spec.name.to_owned(), spec.peer_urls.to_vec())], &format!("{cluster:x}"))?;
     let identity = StoreIdentity { cluster_id: cluster, member_id: membership.ids().next().unwrap_or_default() };
 
+    let fetched_ms = clock::unix_millis(clock::now()).cast_signed();
     let finish = |connection: &rusqlite::Connection, manifest: &ImageManifest| {
+        store::set_setting(connection, store::FETCHED_SETTING, fetched_ms)?;
         store_position(connection, manifest.position, &manifest.lineage)?;
         store::set_setting(connection, store::SILENT_CHANGES_SETTING, manifest.silent_changes)?;
         // The image lists the server that created it as the only member.

@@ -21,7 +21,7 @@ pub use self::checksum::{DataChecksum, checksum_mismatch};
 pub use self::error::StoreError;
 pub use self::file::{SqliteStore, StoreIdentity};
 pub use self::rows::{
-    DatabaseSize, LogRow, MARK_SETTING, RowKind, SEQ_SETTING, SILENT_CHANGES_SETTING, compact_revision, delete_rows,
-    first_row_from, insert, mark_auth_enabled, newest_revision, pairs, remove_pair, scan, scan_keys, scan_keys_in,
-    set_pair, set_setting, setting, size, truncate_wal, value, visit_rows,
+    DatabaseSize, FETCHED_SETTING, LogRow, MARK_SETTING, RowKind, SEQ_SETTING, SILENT_CHANGES_SETTING,
+    compact_revision, delete_rows, first_row_from, insert, mark_auth_enabled, newest_revision, pairs, remove_pair,
+    scan, scan_keys, scan_keys_in, set_pair, set_setting, setting, size, truncate_wal, value, visit_rows,
 };

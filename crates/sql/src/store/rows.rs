@@ -8,6 +8,8 @@ use rusqlite::{Connection, OptionalExtension as _, params, params_from_iter};
 pub const SEQ_SETTING: &str = "seq";
 /// The setting that holds the random tag (`JournalPosition::mark`) of the last journal entry in a local copy.
 pub const MARK_SETTING: &str = "mark";
+/// The setting that holds when a local copy was fetched from the shared database, in Unix milliseconds.
+pub const FETCHED_SETTING: &str = "fetched-ms";
 /// The setting that counts *silent changes*, which are changes that do not increase the revision, such as lease grants.
 pub const SILENT_CHANGES_SETTING: &str = "changes";
 
