@@ -3,8 +3,6 @@
 //! The backups only get a record of an undo once a server is serving again and reaches them. Until then, the undone
 //! cluster's backups must not replace the data, which may have later writes.
 
-use std::collections::BTreeSet;
-
 use crate::archive::clock::CLOCK_TOLERANCE_MS;
 use crate::archive::name::Timeline;
 use crate::history::facts::BackupFacts;
@@ -16,10 +14,8 @@ use crate::history::record::TimelineRecord;
 pub struct UndoEvidence {
     /// The ID of the cluster whose data an undo has replaced, if that was the last operation on this server.
     pub undone_here: Option<String>,
-    /// The IDs of the clusters that the server has been in before.
-    pub earlier_ids: BTreeSet<String>,
-    /// When the data was fetched from a shared database, in Unix milliseconds. A copy is fetched again after an undo.
-    pub copy_fetched_ms: Option<u64>,
+    /// When the server fetched its data from a shared database, or by rejoining its cluster, in Unix milliseconds.
+    pub fetched_ms: Option<u64>,
 }
 
 impl UndoEvidence {
@@ -33,31 +29,20 @@ impl UndoEvidence {
             return true;
         }
 
+        // The server's cluster was serving when the data was fetched. That only ends the successor if it had begun by
+        // then, and has neither served nor claimed to replace a timeline since.
+        let Some(fetched_ms) = self.fetched_ms else { return false };
         let graph = TimelineGraph::new(facts);
         let theirs = graph.summary(successor);
-
-        // The database had this server's cluster again after the successor began, and has kept it unless the successor
-        // has served since. That also shows on a server that was down in between.
-        if let Some(fetched_ms) = self.copy_fetched_ms
-            && fetched_ms > theirs.first_ms
-        {
-            let is_claimed_since = claims(facts, successor).any(|claim| claim.time_ms > fetched_ms);
-            return !is_claimed_since && theirs.last_ms <= fetched_ms.saturating_add(CLOCK_TOLERANCE_MS);
-        }
-
-        // This server has missed an undo if the successor is the older cluster, or has outlived a recorded undo.
-        let has_replaced = |claim: &TimelineRecord| {
-            claim.time_ms >= theirs.first_ms || claim.replaces.iter().any(|end| end.timeline == *successor)
+        let is_later_claim = |record: &TimelineRecord| {
+            let is_claim = !record.replaces.is_empty() || !record.outlived.is_empty();
+            is_claim && record.timeline == *successor && record.time_ms > fetched_ms
         };
-        let is_revived = graph.summary(own).first_ms >= theirs.first_ms || claims(facts, own).any(has_replaced);
-        self.earlier_ids.contains(&successor.cluster_id) && !is_revived
-    }
-}
 
-/// Returns the records with which `timeline` has replaced or outlived another timeline.
-fn claims<'a>(facts: &'a BackupFacts, timeline: &'a Timeline) -> impl Iterator<Item = &'a TimelineRecord> {
-    let records = facts.records.iter().map(|known| &known.record);
-    records.filter(move |one| one.timeline == *timeline && (!one.replaces.is_empty() || !one.outlived.is_empty()))
+        (1..fetched_ms).contains(&theirs.first_ms)
+            && theirs.last_ms <= fetched_ms.saturating_add(CLOCK_TOLERANCE_MS)
+            && !facts.records.iter().any(|known| is_later_claim(&known.record))
+    }
 }
 
 #[cfg(test)]
@@ -68,31 +53,27 @@ mod tests {
 
     #[test]
     fn successor_is_undone_if_the_server_has_returned_from_it() {
-        let claimed = || Folder::default().record("b", Restored, 100, &[("a", 10)]);
-        let restored = || claimed().snapshot("a", 10, 1).snapshot("b", 20, 110);
+        let original = || Folder::default().snapshot("a", 10, 1);
+        let restored = || original().record("b", Restored, 100, &[("a", 10)]).snapshot("b", 20, 110);
         let undone = || restored().record("a", Continued, 200, &[("b", 20)]);
-        let redone = || undone().record("b", Continued, 300, &[("a", 10)]);
+        let redone = undone().record("b", Continued, 201, &[("a", 10)]);
         let resumed = restored().snapshot("b", 30, 300);
-        let pruned = claimed().record("a", Continued, 200, &[("b", 20)]);
 
         let stale = UndoEvidence::default();
-        let undoer = UndoEvidence { undone_here: Some("b".into()), ..stale.clone() };
-        let member = UndoEvidence { earlier_ids: ["a".into(), "b".into()].into(), ..stale.clone() };
-        let fetched = |second: u64| UndoEvidence { copy_fetched_ms: Some(second * 1000), ..stale.clone() };
+        let undoer = UndoEvidence { undone_here: Some("b".into()), fetched_ms: None };
+        let fetched = |second: u64| UndoEvidence { undone_here: None, fetched_ms: Some(second * 1000) };
 
         for (what, evidence, folder, own, successor, expected) in [
             ("the server of the undo", &undoer, restored(), "a", "b", true),
             ("a member that missed the restore", &stale, restored(), "a", "b", false),
-            ("a member that rejoined after the undo", &member, restored(), "a", "b", true),
-            ("a member that missed the undo", &member, undone(), "b", "a", false),
-            ("the same without the first files", &member, pruned, "b", "a", false),
-            ("a member that missed an undo of the undo", &member, redone(), "a", "b", false),
+            ("a member that missed the undo", &stale, undone(), "b", "a", false),
             ("a copy that missed the restore", &fetched(50), restored(), "a", "b", false),
             ("a copy that followed the undo", &fetched(200), restored(), "a", "b", true),
             ("a copy that missed the undo", &fetched(100), undone(), "b", "a", false),
-            ("a copy that missed an undo of the undo", &fetched(200), redone(), "a", "b", false),
+            ("a copy that missed an undo of the undo", &fetched(200), redone, "a", "b", false),
             ("the same without records", &fetched(200), resumed, "a", "b", false),
             ("a copy that followed an undo of the undo", &fetched(300), undone(), "b", "a", true),
+            ("a successor without files", &fetched(200), original(), "a", "b", false),
         ] {
             assert_eq!(evidence.is_undone(&folder.facts, &timeline(own), &timeline(successor)), expected, "{what}");
         }

@@ -44,8 +44,8 @@ pub(super) async fn newer_backup_note(
     let when = if is_dry_run { "instead" } else { "before clients write" };
     if undo_evidence::is_undone(undo, &catalog, &newest.point.timeline) {
         return Some(format!(
-            "the backups end with {name} at {}, in a cluster that this server has left since, for example by an undo. \
-             If you need that state rather than this server's data, restore it {when}: {}",
+            "the backups end with {name} at {}, but this server has returned to an earlier cluster since, for \
+             example by an undo. If you need that state rather than this server's data, restore it {when}: {}",
             zoned_second(newest.time_ms),
             invocation.restore(&name)
         ));

@@ -7,29 +7,23 @@ use quorate_plan::restore::undone::UndoEvidence;
 use quorate_snapshot::catalog::Catalog;
 use quorate_sql::datastore;
 
-use crate::{record_in_use, retired};
+use crate::retired;
 
 pub(super) fn load(data: &DataDir) -> UndoEvidence {
-    let record = record_in_use::load(data).ok().flatten().unwrap_or_default();
-    let in_lives = record.lives.into_iter().map(|life| life.cluster_id);
-    let in_lineage = record.lineage.into_iter().map(|identity| identity.cluster_id);
+    let mut evidence = UndoEvidence::default();
 
-    let is_shared = data.datastore().is_some_and(Datastore::is_shared);
-    let copy = if is_shared { data.open_member().ok().flatten() } else { None };
-
-    UndoEvidence {
-        undone_here: undone_cluster_id(data),
-        earlier_ids: in_lives.chain(in_lineage).collect(),
-        copy_fetched_ms: copy.and_then(|member| datastore::sqlite_fetched_ms(&member)),
+    if let Ok(Some((old, held))) = retired::find(data, None) {
+        if old.reason == Some(RetiredReason::Undo) {
+            evidence.undone_here = retired::read_record(&held.dir).ok().flatten().map(|record| record.cluster_id);
+        } else if old.reason == Some(RetiredReason::Rejoin) {
+            evidence.fetched_ms = Some(old.second.saturating_mul(1000));
+        }
     }
-}
 
-fn undone_cluster_id(data: &DataDir) -> Option<String> {
-    let (old, held) = retired::find(data, None).ok()??;
-    if old.reason != Some(RetiredReason::Undo) {
-        return None;
+    if data.datastore().is_some_and(Datastore::is_shared) {
+        evidence.fetched_ms = data.open_member().ok().flatten().and_then(|copy| datastore::sqlite_fetched_ms(&copy));
     }
-    Some(retired::read_record(&held.dir).ok()??.cluster_id)
+    evidence
 }
 
 /// Checks whether the viewer of `catalog` has left `successor` by an undo.
